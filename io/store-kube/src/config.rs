@@ -42,6 +42,15 @@ pub enum ConfigError {
     /// The certificates or credentials are wrong.
     #[error("the certificates or credentials for the API server cannot be used")]
     Credentials(#[source] Box<kube::Error>),
+    /// The file with the token cannot be read.
+    #[error("the token for the API server in {}", path.display())]
+    Token {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        #[source]
+        source: io::Error,
+    },
     /// The name that the server's certificate should have is none.
     #[error("tls-server-name {0:?} is no name that a certificate can have")]
     ServerName(String),

@@ -1,10 +1,13 @@
 //! The connection to the API server: one for all requests and watches, by HTTP/2.
 //!
-//! `kube` would open one for each watch, which an API server with thousands of agents has to pay for. The credentials are its
-//! business: it reads the token and the certificates of a service account again when they change.
+//! `kube` would open one for each watch, which an API server with thousands of agents has to pay for. It provides the
+//! credentials, except for a [token in a file](crate::token).
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use http::Request;
+use http::header::AUTHORIZATION;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -14,6 +17,7 @@ use kube::{Client, Config};
 use tower::{BoxError, ServiceBuilder};
 
 use crate::ConfigError;
+use crate::token::TokenFile;
 
 /// How long a TCP connection may take to come about.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -44,9 +48,17 @@ pub(crate) fn connect(config: &Config) -> Result<Client, ConfigError> {
         .http2_keep_alive_timeout(PONG)
         .http2_keep_alive_while_idle(true)
         .build(connector);
+    let token = TokenFile::open(&config.auth_info)?.map(Arc::new);
+    let others = if token.is_some() { None } else { config.auth_layer().map_err(credentials)? };
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
-        .option_layer(config.auth_layer().map_err(credentials)?)
+        .option_layer(others)
+        .map_request(move |mut request: Request<Body>| {
+            if let Some(token) = &token {
+                request.headers_mut().insert(AUTHORIZATION, token.header());
+            }
+            request
+        })
         .layer(config.extra_headers_layer().map_err(credentials)?)
         .map_err(BoxError::from)
         .service(client);

@@ -14,6 +14,7 @@ mod connection;
 mod error;
 mod pause;
 mod resource;
+mod token;
 mod watch;
 
 pub use client::KubeClient;

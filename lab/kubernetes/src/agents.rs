@@ -2,12 +2,15 @@
 //! answers is seen sooner than in a whole [`Cluster`](crate::Cluster), and on newer versions.
 
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tartan_model::{Family, PodName};
 use tartan_netlab::error::{Usage, require_root};
@@ -21,14 +24,19 @@ use tartan_netlab::{agent, cni, network};
 
 use crate::cache::{Cache, Part};
 use crate::command::{feed, run};
-use crate::control::{AGENT, Control, ControlProgram, PORT};
+use crate::control::{Control, ControlProgram, PORT, TOKENS};
 use crate::daemon::ends_of_logs;
-use crate::pki::{self, Authority};
+use crate::pki::{self, AUTHORITY, Authority};
 use crate::proxy::Proxy;
 
 /// How long agents may take to find each other.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// What the configuration of agents says about the store.
+const STORE: &str = "store = \"kubernetes\"\n";
+/// Runs a command with a folder at the place of a pod's service account. `/var` is hidden, so that the machine gets no such place.
+const WITH_ACCOUNT: &str = "mount -t tmpfs tmpfs /var; mkdir -p /var/run/secrets/kubernetes.io; \
+                            ln -s \"$1\" /var/run/secrets/kubernetes.io/serviceaccount; shift; exec \"$@\"";
 /// The namespace in which kubelets show that their nodes are alive.
 const LEASES: &str = "kube-node-lease";
 
@@ -126,6 +134,47 @@ impl Agents {
         pod::remove(self.name(), &format!("default/{name}").parse()?)
     }
 
+    /// Starts an agent on a node that a test has plugged into the wire, with this number there, and has written a Node of. It is
+    /// not waited for.
+    ///
+    /// # Errors
+    /// When the agent cannot be started.
+    pub fn adopt(&self, node: &LabNode, index: u32) -> Result<()> {
+        let address = Layout::plain(Family::Ipv4).node_address(index)?.address();
+        state::change(self.name(), |state| {
+            state.nodes.push(NodeState { name: node.clone(), index, address });
+            Ok(())
+        })?;
+        self.start_agent(node)
+    }
+
+    /// Starts a node's agent again as a pod has it: without a kubeconfig, with the API server's address in its environment, and
+    /// with the files of a service account. Returns the file with its token.
+    ///
+    /// # Errors
+    /// When the agent does not end, or cannot be started.
+    pub fn restart_as_in_pod(&self, node: &LabNode) -> Result<PathBuf> {
+        let (lab, files) = (self.name(), self.name().files(node));
+        agent::end(lab, node, Signal::SIGTERM)?;
+        agent::configure(lab, node, STORE)?;
+        let (account, programs) = (files.directory().join("account"), files.directory().join("bin"));
+        [&account, &programs].into_iter().try_for_each(fs::create_dir_all)?;
+        fs::copy(self.control.folder().join(AUTHORITY), account.join(AUTHORITY))?;
+        fs::write(account.join("namespace"), crate::NAMESPACE)?;
+        fs::write(account.join("token"), TOKENS[0])?;
+        let script = format!(
+            "#!/bin/sh\nexport KUBERNETES_SERVICE_HOST={} KUBERNETES_SERVICE_PORT={PORT}\n\
+             exec unshare --mount --propagation slave sh -euc '{WITH_ACCOUNT}' sh {account:?} {:?} \"$@\"\n",
+            self.control.proxy()?,
+            self.programs.tartand(),
+        );
+        let wrapper = programs.join("tartand");
+        fs::write(&wrapper, script)?;
+        fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
+        agent::start_by(lab, node, &wrapper)?;
+        Ok(account.join("token"))
+    }
+
     /// Waits until every agent is healthy and has found all others.
     ///
     /// # Errors
@@ -177,7 +226,7 @@ impl Agents {
         self.define(serde_json::to_value(network)?, &nodes, ranges)?;
         for node in &nodes {
             wire::plug(lab, node.name.as_str(), node.index, layout)?;
-            self.start_agent(node, &authority)?;
+            self.start_agent(&node.name)?;
         }
         self.wait()
     }
@@ -217,17 +266,17 @@ impl Agents {
         self.write(&objects)
     }
 
-    fn start_agent(&self, node: &NodeState, authority: &Authority) -> Result<()> {
-        let (lab, files) = (self.name(), self.name().files(&node.name));
-        agent::configure(lab, &node.name, "store = \"kubernetes\"\n")?;
-        authority.introduce(files.directory())?;
+    fn start_agent(&self, node: &LabNode) -> Result<()> {
+        let (lab, files) = (self.name(), self.name().files(node));
+        agent::configure(lab, node, STORE)?;
+        fs::copy(self.control.folder().join(AUTHORITY), files.directory().join(AUTHORITY))?;
         let config = files.directory().join("api.conf");
         let url = format!("https://{}:{PORT}", self.control.proxy()?);
-        pki::write_client_config(&config, &url, json!({"token": AGENT}))?;
+        pki::write_client_config(&config, &url, json!({"token": TOKENS[0]}))?;
         let mut settings = OpenOptions::new().append(true).open(files.config())?;
         writeln!(settings, "kubeconfig = {config:?}")?;
-        cni::configure(lab, &node.name, &self.programs)?;
-        agent::start(lab, &node.name, &self.programs)
+        cni::configure(lab, node, &self.programs)?;
+        agent::start(lab, node, &self.programs)
     }
 }
 

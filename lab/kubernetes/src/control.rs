@@ -34,8 +34,8 @@ pub(crate) const PORT: u16 = 6443;
 /// Its number among the nodes, and that which the proxy's address would belong to.
 const INDEX: u32 = 0;
 const PROXY_INDEX: u32 = 249;
-/// The user by whose token agents come that run outside of pods.
-pub(crate) const AGENT: &str = "lab-agent";
+/// The tokens of agents that run outside of pods: the one that they begin with, and one to replace it.
+pub const TOKENS: [&str; 2] = ["lab-agent", "lab-agent-renewed"];
 /// Written down are the requests of the agents' service account.
 const ACCOUNTS: &str = "system:serviceaccounts:tartan-system";
 /// How long the API server may take on a busy machine.
@@ -94,7 +94,8 @@ impl Control {
         ] {
             authority.admit(&folder, file, Subject { user, group, serves_at: &[] }, &url)?;
         }
-        fs::write(folder.join("tokens.csv"), format!("{AGENT},{AGENT},1,\"system:masters\"\n"))?;
+        let users = TOKENS.map(|token| format!("{token},lab-agent,1,\"system:masters\"\n"));
+        fs::write(folder.join("tokens.csv"), users.concat())?;
         let audit = json!({
             "apiVersion": "audit.k8s.io/v1",
             "kind": "Policy",

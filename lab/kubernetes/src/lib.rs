@@ -27,7 +27,7 @@ pub use agents::{Agents, Setup};
 pub use cache::{Cache, Containerd, Part};
 pub use cluster::{Cluster, NAMESPACE, RunningPod};
 pub use command::{feed, run};
-pub use control::{Control, ControlProgram, PODS};
+pub use control::{Control, ControlProgram, PODS, TOKENS};
 pub use cri::Cri;
 pub use image::PLAIN;
 pub use kubelet::NodeProgram;

@@ -99,7 +99,7 @@ impl From<FaultFlags> for Faults {
             delay: Duration::from_secs(delay),
             refusal: refuse.map(|status| Refusal { status, retry_after: None }),
             lists: lists_of.map_or(Lists::Complete, Lists::AsOf),
-            only: String::new(),
+            ..Faults::default()
         }
     }
 }

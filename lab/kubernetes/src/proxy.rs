@@ -28,6 +28,8 @@ pub struct Faults {
     pub delay: Duration,
     /// What they are answered with instead.
     pub refusal: Option<Refusal>,
+    /// A bearer token that is answered with 401, as one that has expired.
+    pub expired_token: Option<String>,
     /// What lists have.
     pub lists: Lists,
     /// Only requests are concerned whose path contains this.

@@ -59,10 +59,18 @@ pub fn configure(lab: &LabName, node: &LabNode, store: &str) -> Result<()> {
 /// # Errors
 /// When the node has no namespace, or the program cannot be started.
 pub fn start(lab: &LabName, node: &LabNode, programs: &Programs) -> Result<()> {
+    start_by(lab, node, &programs.tartand())
+}
+
+/// Starts an agent by a program that is `tartand`, or becomes it. It is not waited for.
+///
+/// # Errors
+/// As [`start`].
+pub fn start_by(lab: &LabName, node: &LabNode, program: &Path) -> Result<()> {
     let files = lab.files(node);
     let log = OpenOptions::new().create(true).append(true).open(files.log());
     let log = log.with_context(|| format!("cannot open {}", files.log().display()))?;
-    let mut command = Command::new(programs.tartand());
+    let mut command = Command::new(program);
     command.arg("--config").arg(files.config()).current_dir("/").process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     without_our_settings(&mut command);

@@ -87,7 +87,7 @@ const ROWS: &[Row] = &[
         .of("policy", "in_kubernetes")
         .with("TARTAN_ALL_STORIES", "1")
         .needs(image),
-    row("older", "Kubernetes 1.20 answers wrongly, and gets kinds late: policies hold all the while")
+    row("older", "Kubernetes 1.20 answers wrongly, gets kinds late, and wants new tokens: policies hold")
         .of("api", "kubernetes_1_20")
         .timed(),
     row("newest", "the newest API machinery answers wrongly: policies hold, and are exact 5 s afterwards")
@@ -106,8 +106,6 @@ const ROWS: &[Row] = &[
     row("metrics", "a container without rights serves metrics to those whom Kubernetes allows it")
         .of("cluster", "metrics")
         .needs(image),
-    row("tokens", "the API server wants another token: clients read it from its file again")
-        .of("kube", "a_renewed_token"),
     row("proxied", "Envoy in a pod of a real kubelet asks about requests, by a policy of kubectl")
         .of("cluster", "envoy")
         .needs(image),

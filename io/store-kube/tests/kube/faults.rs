@@ -202,22 +202,19 @@ fn a_server_that_wants_to_be_left_alone_is() {
     assert_eq!(seen.failures.len(), 2, "{:?}", seen.failures);
 }
 
-/// Kubelets renew the tokens of pods in their files, long before the server refuses the old ones.
+/// Kubelets renew the tokens of pods in their files.
 #[test]
-#[ignore = "a minute: cargo xtask soak"]
 fn a_renewed_token_is_read_from_its_file() {
     let server = server(&["a"]);
     server.renew_token("first");
     let client = KubeClient::open(&KubeConfig::File(server.kubeconfig_with_file())).unwrap();
     let mut seen = Seen::start(&client, config_maps());
     assert_eq!(seen.synced(), ["a=1"]);
-    // The file is read once a minute.
-    seen.stays(Duration::from_secs(35));
     server.renew_token("second");
     server.end_watches();
-    seen.until(|seen| seen.failures.iter().any(|why| why.contains("Unauthorized")));
     put(&server, "b", "1");
     seen.until(|seen| seen.is_synced && seen.all() == ["a=1", "b=1"]);
+    assert!(!seen.failures.iter().any(|why| why.contains("Unauthorized")), "{:?}", seen.failures);
 }
 
 #[test]

@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER, TRANSFER_ENCODING};
+use http::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER, TRANSFER_ENCODING,
+};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{BodyExt, Either, Full};
 use hyper::body::{Bytes, Incoming};
@@ -97,6 +99,10 @@ impl Server {
         tokio::time::sleep(faults.delay).await;
         if let Some(refusal) = &faults.refusal {
             return Ok(refuse(refusal, "a test wants it so"));
+        }
+        let shown = request.headers().get(AUTHORIZATION).and_then(|header| header.to_str().ok());
+        if faults.expired_token.is_some_and(|token| shown == Some(&format!("Bearer {token}"))) {
+            return Ok(refuse(&Refusal { status: 401, retry_after: None }, "Unauthorized"));
         }
         let query = Query::of(&request);
         if faults.lists == Lists::Complete || query == Query::Other {

@@ -27,8 +27,11 @@ const PROMISE: Duration = Duration::from_secs(5);
 /// Pods that come at once.
 const PODS: usize = 20;
 
+/// The labels of a pod that is started again and again.
+const AGAIN: [(&str, &str); 1] = [("app", "friend")];
+
 /// A policy by which pods `web` receive from pods of an app only.
-fn only_from(app: &str) -> Value {
+pub(crate) fn only_from(app: &str) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
@@ -72,11 +75,21 @@ fn explained(agents: &Agents) -> String {
         .concat()
 }
 
+/// Has the runtime delete and add the interface of a pod that the agent knows. Its labels still count.
+fn start_again(agents: &Agents, web: IpAddr, what: &str) {
+    agents.end_pod("again").unwrap_or_else(|error| panic!("DEL with {what}: {error:#}"));
+    let again = agents.add_pod("n1", "again", &AGAIN);
+    let again = again.unwrap_or_else(|error| panic!("ADD with {what}: {error:#}")).addresses[0];
+    assert!(answers(&netns(agents, "foe"), again), "{what}: the pod is not reached from the other node");
+    assert_eq!(answers(&netns(agents, "again"), web), answers(&netns(agents, "friend"), web), "{what}");
+}
+
 fn answer_wrongly(agents: &Agents) {
     let nothing = version(agents);
     let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
     agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
     agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
+    agents.add_pod("n1", "again", &AGAIN).unwrap();
     wait_until_full(agents);
     agents.write(&[only_from("friend")]).unwrap();
     let verdicts = || ["friend", "foe"].map(|pod| answers(&netns(agents, pod), web));
@@ -115,6 +128,7 @@ fn answer_wrongly(agents: &Agents) {
             sleep(Duration::from_millis(100));
         }
         asked.extend(agents.proxy().seen().unwrap());
+        start_again(agents, web, &what);
         // Two agents with some forty watches each, which ask once or twice a second.
         assert!(!is_refusal || asked.len() < 1000, "{what}: {} requests", asked.len());
         expected.reverse();

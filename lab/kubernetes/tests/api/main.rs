@@ -10,6 +10,7 @@
 mod addresses;
 mod answers;
 mod flannel;
+mod identity;
 mod policies;
 mod stage;
 mod store;

@@ -1,0 +1,74 @@
+//! A bearer token in a file, as that of a pod's service account, which its kubelet replaces about once an hour.
+//!
+//! `kube` reads such a file once a minute, so that the API server would refuse a revoked token for that long. Agents send few
+//! requests, as watches last for minutes: each reads the file.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use http::HeaderValue;
+use kube::config::AuthInfo;
+
+use crate::ConfigError;
+
+/// The file, and the token that it had last.
+pub(crate) struct TokenFile {
+    path: PathBuf,
+    last: Mutex<HeaderValue>,
+}
+
+impl TokenFile {
+    /// Opens the file that these credentials name. None if they name none, or have a token or password, which comes first.
+    pub(crate) fn open(credentials: &AuthInfo) -> Result<Option<TokenFile>, ConfigError> {
+        let has_others = credentials.token.is_some() || credentials.password.is_some();
+        let Some(path) = credentials.token_file.as_ref().filter(|_| !has_others) else { return Ok(None) };
+        let path = PathBuf::from(path);
+        match read(&path) {
+            Ok(header) => Ok(Some(TokenFile { path, last: Mutex::new(header) })),
+            Err(source) => Err(ConfigError::Token { path, source }),
+        }
+    }
+
+    /// Returns the value of the header `Authorization`. While the file is missing or empty, the last token is used
+    /// (kubernetes/kubernetes#68164).
+    pub(crate) fn header(&self) -> HeaderValue {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(header) = read(&self.path) {
+            *last = header;
+        }
+        last.clone()
+    }
+}
+
+fn read(path: &Path) -> io::Result<HeaderValue> {
+    let text = fs::read_to_string(path)?;
+    let token = Some(text.trim()).filter(|token| !token.is_empty());
+    let header = token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
+    let mut header = header.ok_or_else(|| io::Error::other("it must have one line, with the token"))?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_token_is_used_while_the_file_has_none() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("token");
+        let credentials = AuthInfo { token_file: Some(path.display().to_string()), ..AuthInfo::default() };
+        assert!(matches!(TokenFile::open(&credentials), Err(ConfigError::Token { .. })));
+        fs::write(&path, "first\n").unwrap();
+        let file = TokenFile::open(&credentials).unwrap().unwrap();
+        assert_eq!(file.header(), "Bearer first");
+        fs::write(&path, "second").unwrap();
+        assert_eq!(file.header(), "Bearer second");
+        fs::write(&path, "").unwrap();
+        assert_eq!(file.header(), "Bearer second");
+        fs::remove_file(&path).unwrap();
+        assert_eq!(file.header(), "Bearer second");
+    }
+}

@@ -1,0 +1,69 @@
+//! As whom agents ask the API server, and how it treats them.
+
+use std::fs;
+
+use tartan_kubernetes::proxy::Faults;
+use tartan_kubernetes::{Agents, TOKENS, feed, run};
+use tartan_scenarios::wait_until;
+
+use crate::answers::only_from;
+use crate::stage::{CATCH_UP, RANGES, answers, netns, on_1_20, on_newest};
+
+/// Gives agents a share of the API server of their own.
+const FLOW_CONTROL: &str = include_str!("../../../../deploy/flow-control.yaml");
+
+/// The agents find the API as pods do, and go on with a new token as soon as the old one is refused.
+fn renew_tokens(agents: &Agents) {
+    let files = ["n1", "n2"].map(|node| agents.restart_as_in_pod(&node.parse().unwrap()).unwrap());
+    agents.wait().unwrap();
+    let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+    agents.write(&[only_from("friend")]).unwrap();
+    agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
+    wait_until("the policy holds", CATCH_UP, || !answers(&netns(agents, "foe"), web));
+
+    let [old, new] = TOKENS;
+    agents.proxy().set(Faults { expired_token: Some(old.into()), ..Faults::default() }).unwrap();
+    wait_until("the agents say that they are refused", CATCH_UP, || {
+        let log = |node: &str| fs::read_to_string(agents.name().files(&node.parse().unwrap()).log()).unwrap();
+        ["n1", "n2"].iter().all(|node| log(node).contains("Unauthorized"))
+    });
+    assert!(!answers(&netns(agents, "foe"), web), "the policy holds meanwhile");
+    files.iter().for_each(|file| fs::write(file, new).unwrap());
+    // One agent has to write of the new pod, and the other to read that.
+    agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
+    wait_until("a new pod is let in", CATCH_UP, || answers(&netns(agents, "friend"), web));
+    agents.wait().unwrap();
+}
+
+#[test]
+fn agents_find_the_api_as_pods_do_and_take_a_renewed_token() {
+    on_newest("identity", &RANGES, &[], renew_tokens);
+}
+
+#[test]
+#[ignore = "cargo xtask soak"]
+fn agents_take_a_renewed_token_on_kubernetes_1_20() {
+    on_1_20("identity", &RANGES, renew_tokens);
+}
+
+/// The newest machinery has no such kinds.
+#[test]
+#[ignore = "cargo xtask soak"]
+fn agents_get_a_share_of_their_own_on_kubernetes_1_20() {
+    on_1_20("share", &[], |agents| {
+        let control = agents.control();
+        let objects = FLOW_CONTROL.replace("k8s.io/v1\n", "k8s.io/v1beta1\n");
+        feed(&mut control.kubectl(&["apply", "--filename=-"]), &objects).unwrap();
+        // The server names the share in each answer, also in one that refuses.
+        let is_in_share = |user: &str| {
+            let words = ["get", "prioritylevelconfiguration", "tartan", "--output=jsonpath={.metadata.uid}"];
+            let share = run(&mut control.kubectl(&words)).unwrap();
+            let ask = control.kubectl(&["get", "--raw", "/api/v1/nodes", "--v=8", "--as", user]).output();
+            String::from_utf8_lossy(&ask.unwrap().stderr).contains(&share)
+        };
+        wait_until("requests of agents are in it", CATCH_UP, || {
+            is_in_share("system:serviceaccount:tartan-system:tartan")
+        });
+        assert!(!is_in_share("system:serviceaccount:default:default"));
+    });
+}

@@ -1,0 +1,71 @@
+//! A cluster moves from flannel to Tartan node by node, as `docs/guides/moving-from-flannel.md` says.
+
+mod node;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tartan_kubernetes::{Agents, run};
+use tartan_netlab::agent;
+use tartan_scenarios::{Probe, wait_until};
+
+use crate::stage::{CATCH_UP, answers, netns, on_newest};
+use node::FlannelNode;
+
+/// A pod's network namespace and its address.
+type Pod = (PathBuf, IpAddr);
+
+#[test]
+fn pods_of_flannel_and_of_tartan_reach_each_other_while_nodes_move_over() {
+    on_newest("flannel", &[&["10.244.1.0/24"]], &["vxlan.vni=1", "vxlan.port=8472"], |agents| {
+        let mut moved = vec![add_pod(agents, "n1")];
+        let mut left = Vec::from([2, 3].map(|number| FlannelNode::start(agents, number)));
+        wait_until_all_talk(&moved, &left);
+        while let Some(node) = left.pop() {
+            // Pods of the other nodes lose nothing meanwhile.
+            let others = left.iter().map(FlannelNode::pod).chain(moved[1..].iter().cloned());
+            let probe = |(_, address): Pod| Probe::start(&moved[0].0, address, Duration::from_millis(10));
+            let probes: Vec<Probe> = others.map(probe).collect();
+            assert_eq!(probes.len(), 1);
+            move_over(agents, &node);
+            moved.push(add_pod(agents, &node.name()));
+            wait_until_all_talk(&moved, &left);
+            for outcome in probes.into_iter().map(Probe::finish) {
+                assert!(outcome.lost.is_empty(), "while {} moved: {outcome:?}", node.name());
+            }
+        }
+        agents.wait().unwrap();
+    });
+}
+
+fn add_pod(agents: &Agents, node: &str) -> Pod {
+    let name = format!("on-{node}");
+    let address = agents.add_pod(node, &name, &[]).unwrap().addresses[0];
+    (netns(agents, &name), address)
+}
+
+/// The guide's steps for one node.
+fn move_over(agents: &Agents, node: &FlannelNode<'_>) {
+    let name = node.name().parse().unwrap();
+    // It is drained.
+    node.run("ip link delete pod");
+    run(&mut agents.control().kubectl(&["label", "node", &node.name(), "tartan.dev/agent-"])).unwrap();
+    agents.adopt(&name, node.number.into()).unwrap();
+    wait_until("the agent says what is in its way", CATCH_UP, || {
+        let status = agent::status(agents.name(), &name);
+        status.is_ok_and(|status| status.reasons.iter().any(|reason| reason.contains("another VXLAN device")))
+    });
+    node.run("ip link delete flannel.1; ip link delete cni0");
+    agent::wait_until_healthy(agents.name(), &name, 1, CATCH_UP, &|| Ok(())).unwrap();
+}
+
+/// Waits until each pod reaches each, while flanneld follows the Nodes wherever it still runs.
+#[track_caller]
+fn wait_until_all_talk(moved: &[Pod], left: &[FlannelNode<'_>]) {
+    let pods: Vec<Pod> = left.iter().map(FlannelNode::pod).chain(moved.iter().cloned()).collect();
+    wait_until(&format!("pods talk with {} nodes of flannel left", left.len()), CATCH_UP, || {
+        left.iter().for_each(FlannelNode::follow_nodes);
+        pods.iter().all(|(from, own)| pods.iter().all(|(_, to)| own == to || answers(from, *to)))
+    });
+}

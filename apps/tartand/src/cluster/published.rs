@@ -9,11 +9,13 @@ pub(super) struct Published<T> {
     /// What was sent since the cluster last reported something. It may never be reported back: the cluster had it already, or
     /// a later value replaced it on its way.
     sent: Option<Option<T>>,
+    /// The cluster reported another value than was sent, which may still arrive and replace it.
+    is_overtaken: bool,
 }
 
 impl<T> Default for Published<T> {
     fn default() -> Self {
-        Published { desired: None, observed: None, sent: None }
+        Published { desired: None, observed: None, sent: None, is_overtaken: false }
     }
 }
 
@@ -25,7 +27,8 @@ impl<T: Clone + PartialEq> Published<T> {
     /// The cluster reports what it has. What is under way is sent again if this is not it: that costs one comparison where it
     /// does arrive, and otherwise this node might never be published again.
     pub(super) fn observe(&mut self, value: Option<T>) {
-        (self.observed, self.sent) = (value, None);
+        self.is_overtaken |= self.sent.take().is_some_and(|sent| sent != value);
+        self.observed = value;
     }
 
     /// The cluster has lost it, or has an older state of it.
@@ -41,8 +44,9 @@ impl<T: Clone + PartialEq> Published<T> {
     /// Returns what has to be sent, if anything; None inside withdraws it.
     pub(super) fn take_difference(&mut self) -> Option<Option<T>> {
         let expected = self.sent.as_ref().unwrap_or(&self.observed);
-        let desired = self.desired.as_ref().filter(|desired| *desired != expected)?.clone();
-        self.sent = Some(desired.clone());
+        let desired =
+            self.desired.as_ref().filter(|desired| self.is_overtaken || *desired != expected)?.clone();
+        (self.sent, self.is_overtaken) = (Some(desired.clone()), false);
         Some(desired)
     }
 
@@ -110,6 +114,18 @@ mod tests {
         // The cluster has the first value all the time and reports nothing, until another node deletes it.
         value.observe(None);
         assert_eq!(value.take_difference(), Some(Some(1)));
+    }
+
+    /// An agent that starts publishes its node without the labels of its Node, and then learns both these and its own entry.
+    #[test]
+    fn a_value_under_way_does_not_replace_the_right_one_that_the_cluster_has() {
+        let mut value = Published::default();
+        value.set_desired(Some(1));
+        assert_eq!(value.take_difference(), Some(Some(1)));
+        value.observe(Some(2));
+        value.set_desired(Some(2));
+        assert_eq!(value.take_difference(), Some(Some(2)));
+        assert_eq!(value.take_difference(), None);
     }
 
     #[test]

@@ -463,6 +463,7 @@ spec:
                   labels: {type: object, additionalProperties: {type: string}}
                   sleeve:
                     type: object
+                    nullable: true
                     required: [port]
                     properties:
                       port: {type: integer}
@@ -472,6 +473,8 @@ spec:
               podCIDRs: {type: array, items: {type: string}}
               bgp:
                 type: object
+                # Kubernetes 1.20 leaves null in place of an object whose keys an apply takes away.
+                nullable: true
                 properties:
                   asNumber: {type: integer, format: int64}
                   routeReflectorClusterID: {type: string}
@@ -534,6 +537,7 @@ spec:
                       protocol: {type: string}
                       port: {type: integer}
                 serviceAccount: {type: string}
+                names: {type: array, items: {type: string}}
                 mac: {type: string}
                 sinceMs: {type: integer, format: int64}
 ---

@@ -39,5 +39,6 @@ spec:
                       protocol: {type: string}
                       port: {type: integer}
                 serviceAccount: {type: string}
+                names: {type: array, items: {type: string}}
                 mac: {type: string}
                 sinceMs: {type: integer, format: int64}

@@ -37,6 +37,7 @@ spec:
                   labels: {type: object, additionalProperties: {type: string}}
                   sleeve:
                     type: object
+                    nullable: true
                     required: [port]
                     properties:
                       port: {type: integer}
@@ -46,6 +47,8 @@ spec:
               podCIDRs: {type: array, items: {type: string}}
               bgp:
                 type: object
+                # Kubernetes 1.20 leaves null in place of an object whose keys an apply takes away.
+                nullable: true
                 properties:
                   asNumber: {type: integer, format: int64}
                   routeReflectorClusterID: {type: string}

@@ -19,6 +19,9 @@ use crate::{ConfigError, Event, KubeConfig, KubeError, Resource};
 
 /// Who writes, in the fields that the API server keeps of each writer.
 const WRITER: &str = "tartand";
+/// Who applies a status. Before Kubernetes 1.22 a writer has one set of fields for an object and its subresources: after applying a
+/// status it would own no other field, and could remove none.
+const STATUS_WRITER: &str = "tartand-status";
 
 /// A client of the Kubernetes API. Clones share its thread, which ends with the last of them.
 #[derive(Clone)]
@@ -133,10 +136,10 @@ impl KubeClient {
     /// # Errors
     /// [`KubeError`].
     pub fn apply(&self, resource: &Resource, name: &str, object: &impl Serialize) -> Result<(), KubeError> {
-        self.apply_at(&object_path(resource, name), object)
+        self.apply_at(&object_path(resource, name), WRITER, object)
     }
 
-    /// The same of an object's status.
+    /// Writes the fields of an object's status, as [`KubeClient::apply`] writes its others.
     ///
     /// # Errors
     /// [`KubeError`].
@@ -146,11 +149,11 @@ impl KubeClient {
         name: &str,
         object: &impl Serialize,
     ) -> Result<(), KubeError> {
-        self.apply_at(&format!("{}/status", object_path(resource, name)), object)
+        self.apply_at(&format!("{}/status", object_path(resource, name)), STATUS_WRITER, object)
     }
 
-    fn apply_at(&self, path: &str, object: &impl Serialize) -> Result<(), KubeError> {
-        let path = format!("{path}?fieldManager={WRITER}&force=true");
+    fn apply_at(&self, path: &str, writer: &str, object: &impl Serialize) -> Result<(), KubeError> {
+        let path = format!("{path}?fieldManager={writer}&force=true");
         self.change(Method::PATCH, &path, "application/apply-patch+yaml", object)
     }
 

@@ -26,7 +26,7 @@ use tartan_model::{AttachmentKey, KNOWN_KINDS, Mtu, Node, Pool, PublicKey, Reser
 use super::manifest::{CALICO_CRDS, OWN_CRDS};
 
 /// The definitions, by `GROUP/KIND`.
-fn schemas() -> BTreeMap<String, Value> {
+pub(super) fn schemas() -> BTreeMap<String, Value> {
     let texts = OWN_CRDS.into_iter().chain([CALICO_CRDS]);
     let definitions = texts.flat_map(objects);
     let schema = |definition: Value| {
@@ -167,7 +167,7 @@ fn what_a_node_publishes_is_defined() {
         labels: Arc::new(selectable(&labels)),
         ports: [NamedPort { name: "http".into(), protocol: Protocol::Tcp, port: 8080 }].into(),
         service_account: "default".parse().ok(),
-        names: Vec::new(),
+        names: vec!["shop".parse().unwrap()],
         mac: "02:00:5e:10:00:01".parse().ok(),
         since_ms: 1,
     };

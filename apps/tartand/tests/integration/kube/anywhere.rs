@@ -1,6 +1,6 @@
 //! What nodes share by Kubernetes, and what people see. These tests also run on real clusters.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tartan_model::Cidr;
 use tartand::cluster::{ClusterBackend, IdentityTaken, NodeHealth};
 
@@ -31,6 +31,26 @@ fn other_nodes_know_a_pod_until_its_node_leaves() {
             assert_eq!(site.get(&tartan(kind), first.name()), None);
         }
         second.until_status(|status| status.remote_endpoints == 0);
+    });
+}
+
+#[test]
+fn a_node_publishes_its_part_in_bgp_until_its_annotation_is_taken_away() {
+    everywhere("annotations", |site| {
+        let mut node = site.start_node(209, &["10.244.209.0/24"]);
+        let name = node.name().to_owned();
+        let part = |path: &str| site.get(&tartan("nodestates"), &name)?.pointer(path).cloned();
+        site.annotate(&node, &json!({"projectcalico.org/ASNumber": "64513"}));
+        node.until(|_| {
+            part("/spec/podCIDRs").and(part("/spec/bgp/asNumber")).filter(|number| *number == 64513)
+        });
+        // A write of the status comes between those of the specification.
+        node.cluster.show_health(NodeHealth { admits_pods: true, reasons: Vec::new() });
+        node.until(|_| part("/status/conditions/0"));
+        site.annotate(&node, &json!({"projectcalico.org/ASNumber": null}));
+        node.until(|_| part("/spec/bgp/asNumber").is_none().then_some(()));
+        // Only a few of a cluster's nodes write conditions, and other tests wait for theirs.
+        node.leave();
     });
 }
 

@@ -112,6 +112,12 @@ impl Site {
         TestNode::start(self, number, &name).unwrap()
     }
 
+    /// Changes annotations of a node's Node; null takes one away.
+    pub(crate) fn annotate(&self, node: &TestNode, annotations: &Value) {
+        let patch = json!({"metadata": {"annotations": annotations}});
+        self.client.merge_status(&core("nodes"), node.name(), &patch).unwrap();
+    }
+
     /// Creates a Pod that is to run on a node; returns its name in the namespace `default`.
     pub(crate) fn create_pod(&self, node: &TestNode, name: &str) -> String {
         let name = format!("{}-{name}", self.prefix);

@@ -289,6 +289,10 @@ impl State {
                 for (name, value) in body["metadata"]["annotations"].as_object().into_iter().flatten() {
                     object["metadata"]["annotations"][name] = value.clone();
                 }
+                // Null takes a key away.
+                if let Some(Value::Object(annotations)) = object.pointer_mut("/metadata/annotations") {
+                    annotations.retain(|_, value| !value.is_null());
+                }
             }
             _ => {
                 for (field, value) in body.as_object().into_iter().flatten() {

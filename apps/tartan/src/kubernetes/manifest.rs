@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tartan_api::network::{ApiVersion, ClusterNetwork, Encryption, Kind, Metadata, Preset, Spec};
 use tartan_api::object::{from_yaml, options};
-use tartan_model::NetworkName;
+use tartan_model::{NetworkName, UplinkChoice};
 
 use super::template::fill_in;
 use crate::output::{Output, json, print, say};
@@ -126,6 +126,21 @@ fn values(args: &Manifest) -> Result<Values> {
         }
     }
     let values = Values::deserialize(&values)?;
+    if values.image.is_empty() || values.image.contains(char::is_whitespace) {
+        let example = "registry.example.com/tartan:0.1.0";
+        return Err(Usage(format!(
+            "--set image: {:?} names no image; write one like {example}",
+            values.image
+        ))
+        .into());
+    }
+    // Every agent would refuse it, one restart after the other.
+    if !values.interface.is_empty() {
+        values
+            .interface
+            .parse::<UplinkChoice>()
+            .map_err(|error| Usage(format!("--set interface: {error}")))?;
+    }
     if let Some(long) = values.secrets.iter().find(|name| name.as_str().len() > MAX_SECRET) {
         return Err(Usage(format!("--set secrets: {long} has over {MAX_SECRET} characters")).into());
     }
@@ -274,6 +289,8 @@ mod tests {
         let refused = |word: &str| manifest_of(&[word]).unwrap_err().to_string();
         assert!(refused("colour=blue").starts_with("--set colour: unknown field `colour`"));
         assert!(refused("metrics=7").starts_with("--set metrics: "));
+        assert!(refused("image=a b").starts_with("--set image: "));
+        assert!(refused("interface=can-reach=router").starts_with("--set interface: "));
         assert!(refused("preset=weave").contains("take canal"));
         assert!(refused("pools=[]").starts_with("spec.pools: 0 pools"));
         assert!(refused("secrets=[../x]").contains("is not a name"));

@@ -1,17 +1,8 @@
 //! Every command and object in the documentation and in our own help is parsed as if somebody had typed it.
 
-use std::fmt::Debug;
-
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};
-use serde::de::DeserializeOwned;
-use tartan_api::calico::{
-    BgpConfigurationSpec, BgpPeerSpec, CalicoPolicySpec, CalicoRule, EntityRule, FilterRule,
-    HostEndpointSpec, IpPoolSpec, IpamConfigurationSpec, NodeBgp,
-};
-use tartan_api::cluster_policy::ClusterPolicySpec;
-use tartan_api::network::Spec;
-use tartan_docs::{blocks, calls, keys_named_by, pages};
+use tartan_docs::{blocks, calls, pages};
 
 use crate::args::Cli;
 use crate::manifest::{self, Reading};
@@ -101,7 +92,7 @@ fn parts_of_objects_are_right() {
         let head = match block.text.split([':', ' ']).find(|word| !word.is_empty()) {
             Some("spec") => NETWORK,
             Some("egress" | "ingress") => POLICY,
-            // Services of compose; alerts of Prometheus and lists for `tartan policy test`, which have tests of their own.
+            // Services of compose, alerts of Prometheus and lists for `tartan policy test` have tests of their own.
             Some("services" | "groups" | "-") => continue,
             other => panic!("{}: no test reads a block that begins with {other:?}", block.place),
         };
@@ -110,36 +101,4 @@ fn parts_of_objects_are_right() {
         count += read.unwrap_or_else(|error| panic!("{error}")).objects.len();
     }
     assert!(count > 2, "only {count} parts were found");
-}
-
-/// The keys of a part of an object.
-fn keys_of<T: DeserializeOwned + Debug>() -> Vec<String> {
-    let unknown = serde_json::from_str::<T>(r#"{"": 1}"#).expect_err("an unknown key").to_string();
-    let keys = keys_named_by(&unknown);
-    assert!(keys.len() > 3, "{unknown}");
-    keys
-}
-
-#[test]
-fn the_reference_has_every_key_of_an_object() {
-    let of_rules = keys_of::<FilterRule>();
-    let of_bgp = [keys_of::<BgpConfigurationSpec>(), keys_of::<BgpPeerSpec>(), keys_of::<NodeBgp>()].concat();
-    let of_pools = [keys_of::<IpPoolSpec>(), keys_of::<IpamConfigurationSpec>()].concat();
-    let of_policies = [
-        keys_of::<CalicoPolicySpec>(),
-        keys_of::<CalicoRule>(),
-        keys_of::<EntityRule>(),
-        keys_of::<HostEndpointSpec>(),
-        keys_of::<ClusterPolicySpec>(),
-    ];
-    // Only staged policies have it, about which there is no table.
-    let of_policies = of_policies.concat().into_iter().filter(|key| key != "stagedAction").collect();
-    let (_, page) =
-        pages().into_iter().find(|(path, _)| path == "docs/reference/objects.md").expect("the page");
-    for key in [keys_of::<Spec>(), of_bgp, of_rules, of_pools, of_policies].concat() {
-        assert!(
-            page.lines().any(|line| line.starts_with("| `") && line.contains(&format!("`{key}`"))),
-            "{key}"
-        );
-    }
 }

@@ -5,6 +5,8 @@ mod install_cni;
 mod manifest;
 mod metrics;
 #[cfg(test)]
+mod reference;
+#[cfg(test)]
 mod schemas;
 mod template;
 

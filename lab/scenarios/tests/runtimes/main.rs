@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use tartan_docs::{Block, blocks};
 use tartan_model::Family;
 use tartan_scenarios::policies::only_from;
 use tartan_scenarios::site::{Engine, Host, Site};
-use tartan_scenarios::wait_until;
-use tartan_vm::Release;
+use tartan_scenarios::{lock, wait_until};
+use tartan_vm::{Cache, Machine, Release};
 
 /// How long a change may take to reach both machines.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -31,6 +32,25 @@ fn docker_on_debian_13() {
 #[test]
 fn podman_on_debian_13() {
     containers_have_their_network(Release::Trixie, Engine::Podman, "routed");
+}
+
+#[test]
+fn compose_reads_the_examples_of_the_documentation() {
+    let cache = Cache::of_user().unwrap();
+    if !cache.has(Release::Trixie) {
+        println!("SKIPPED: nothing of Debian 13 in ~/.cache/tartan-vm: cargo xtask kernels");
+        return;
+    }
+    let _lock = lock();
+    let machine = Machine::start(&cache, Release::Trixie, "n1").unwrap();
+    let examples: Vec<Block> =
+        blocks().into_iter().filter(|block| block.text.starts_with("services:")).collect();
+    assert!(!examples.is_empty());
+    for Block { place, text, .. } in examples {
+        std::fs::write(machine.path("/root/compose.yaml"), text).unwrap();
+        let read = machine.run("cd /root; docker-compose config").unwrap();
+        assert!(read.status.success(), "{place}: {read:?}");
+    }
 }
 
 fn containers_have_their_network(release: Release, engine: Engine, attachment: &str) {

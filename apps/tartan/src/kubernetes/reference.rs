@@ -1,0 +1,83 @@
+//! The reference of objects names every key, at any depth. The keys come from the definitions for Kubernetes, which
+//! [`schemas`](super::schemas) compares with the types.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use serde_json::Value;
+use tartan_api::istio::{AuthorizationSpec, Operation, Source};
+use tartan_docs::pages;
+
+use super::schemas::schemas;
+
+/// The parts that every object has.
+const PARTS: [&str; 2] = ["spec", "status"];
+
+/// Returns the headings of the sections that describe a kind.
+fn sections_about(kind: &str) -> Vec<&str> {
+    const AGENTS: &str = "Objects that agents write";
+    const CALICO: &str = "Policies of Calico";
+    match kind {
+        "ClusterNetwork" => vec![kind, AGENTS],
+        "NodeState" | "NodeEndpoints" | "AddressBlock" => vec![AGENTS],
+        "BGPConfiguration" => vec![kind, "BGPPeer"],
+        "NetworkPolicy" | "GlobalNetworkPolicy" | "StagedNetworkPolicy" | "StagedGlobalNetworkPolicy" => {
+            vec![CALICO, "Staged policies"]
+        }
+        "StagedKubernetesNetworkPolicy" => vec!["NetworkPolicy", "Staged policies"],
+        "Profile" => vec![kind, CALICO],
+        "ClusterNetworkPolicy" => vec![kind, "NetworkPolicy"],
+        "NetworkSet" | "GlobalNetworkSet" => vec!["NetworkSet and GlobalNetworkSet"],
+        "FelixConfiguration" | "KubeControllersConfiguration" => {
+            vec!["FelixConfiguration and KubeControllersConfiguration"]
+        }
+        _ => vec![kind],
+    }
+}
+
+/// Returns those of a kind's keys that its sections do not have as code.
+fn missing(kind: &str, keys: BTreeSet<String>) -> Vec<String> {
+    let (_, page) = pages().into_iter().find(|(path, _)| path == "docs/reference/objects.md").unwrap();
+    let headings = sections_about(kind);
+    let is_about = |section: &&str| headings.contains(&section.lines().next().unwrap_or_default());
+    let code = page.split("\n## ").filter(is_about).flat_map(|section| section.split('`').skip(1).step_by(2));
+    let words: BTreeSet<&str> = code.flat_map(|code| code.split(|c: char| !c.is_alphanumeric())).collect();
+    let missing =
+        keys.into_iter().filter(|key| !PARTS.contains(&key.as_str()) && !words.contains(key.as_str()));
+    missing.map(|key| format!("{kind}: {key}")).collect()
+}
+
+fn all_keys(schema: &Value) -> BTreeSet<String> {
+    let properties = schema["properties"].as_object().into_iter().flatten();
+    let below = properties.flat_map(|(key, part)| all_keys(part).into_iter().chain([key.clone()]));
+    below.chain(schema.get("items").into_iter().flat_map(all_keys)).collect()
+}
+
+/// Returns the keys of a type that also takes unknown ones, by the names of its fields.
+fn keys_of<T: Default + Debug>() -> Vec<String> {
+    let text = format!("{:?}", T::default());
+    let fields = text.split(' ').filter_map(|word| word.strip_suffix(':')).filter(|field| *field != "others");
+    let in_camel_case = |field: &str| {
+        let mut words = field.split('_');
+        let first = words.next().unwrap().to_owned();
+        words.fold(first, |key, word| key + &word[..1].to_uppercase() + &word[1..])
+    };
+    fields.map(in_camel_case).collect()
+}
+
+#[test]
+fn every_defined_key_is_in_the_reference() {
+    let of_kind =
+        |(name, schema): (&String, &Value)| missing(name.rsplit('/').next().unwrap(), all_keys(schema));
+    assert_eq!(schemas().iter().flat_map(of_kind).collect::<Vec<_>>(), Vec::<String>::new());
+    assert!(all_keys(&schemas()["tartan.dev/ClusterNetwork"]).contains("maxPrefixes"));
+    assert_eq!(missing("Tier", ["order", "pools"].map(String::from).into()), ["Tier: pools"]);
+}
+
+/// Istio defines this kind itself.
+#[test]
+fn every_key_of_istios_policies_that_is_read_is_in_the_reference() {
+    let keys = [keys_of::<AuthorizationSpec>(), keys_of::<Source>(), keys_of::<Operation>()].concat();
+    assert!(keys.iter().any(|key| key == "notIpBlocks"), "{keys:?}");
+    assert_eq!(missing("AuthorizationPolicy", keys.into_iter().collect()), Vec::<String>::new());
+}

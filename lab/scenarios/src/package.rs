@@ -10,6 +10,18 @@ use crate::{programs, run_command};
 
 /// The name that the package gets.
 pub const PACKAGE: &str = "tartan.deb";
+/// Fills the current folder with the programs of `$1`, and packs it as `$2`. That agent notifies no service manager.
+const PACK_0_1_0: &str = r#"
+umask 022; chmod 755 .
+install -Ds "$1/tartand" usr/sbin/tartand
+install -Ds "$1/tartan" usr/bin/tartan
+install -Ds "$1/tartan-cni" usr/lib/cni/tartan-cni
+mkdir -p DEBIAN usr/lib/systemd/system
+printf '[Service]\nExecStart=/usr/sbin/tartand\nRestart=on-failure\n[Install]\nWantedBy=multi-user.target\n' \
+  >usr/lib/systemd/system/tartand.service
+printf 'Package: tartan\nVersion: 0.1.0~\nArchitecture: all\nMaintainer: Tartan\nDescription: release 0.1.0\n' >DEBIAN/control
+dpkg-deb --build --root-owner-group -Znone . "$2"
+"#;
 
 /// Packs the programs of a folder. Returns the folder with the package.
 #[track_caller]
@@ -18,6 +30,16 @@ pub fn pack(programs_in: &Path) -> TempDir {
     run_command(dist(to.path()).arg("--programs").arg(programs_in)).ok();
     let package = fs::read_dir(to.path()).expect("the folder").next().expect("a package").expect("an entry");
     fs::rename(package.path(), to.path().join(PACKAGE)).expect("a new name");
+    to
+}
+
+/// Packs the programs of release 0.1.0, which had no package, at the places of today's. Returns the folder with the package.
+#[track_caller]
+pub fn pack_0_1_0(programs_in: &Path) -> TempDir {
+    let (tree, to) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let mut command = Command::new("sh");
+    command.args(["-euc", PACK_0_1_0, "sh"]).arg(programs_in).arg(to.path().join(PACKAGE));
+    run_command(command.current_dir(tree.path())).ok();
     to
 }
 

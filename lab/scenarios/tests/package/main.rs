@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tartan_docs::{Block, blocks};
-use tartan_scenarios::package::{PACKAGE, pack};
+use tartan_scenarios::package::{PACKAGE, pack, pack_0_1_0};
 use tartan_scenarios::{IN_ANOTHER_ROOT, lock, programs, release_0_1_0};
 use tartan_vm::{Cache, Guest, Machine, Release};
 
@@ -242,25 +242,25 @@ fn the_agent_of_a_container_outlives_the_package() {
     );
 }
 
-/// With the programs of release 0.1.0 first.
+/// It upgrades a package with the programs of release 0.1.0.
 #[test]
 fn the_service_works_under_systemd() {
     let Some(cache) = cache() else { return };
     let Some(old) = release_0_1_0() else { return };
-    let package = pack(&programs());
+    let (package, old) = (pack(&programs()), pack_0_1_0(&old));
     let place = tempfile::tempdir().unwrap();
     let disk = place.path().join("disk");
     cache.copy_root(Release::Bookworm, &disk).unwrap();
     let guest = |limit| Guest {
         release: Release::Bookworm,
-        folders: vec![package.path().into(), old.clone()],
+        folders: vec![package.path().into(), old.path().into()],
         disk: Some(disk.clone()),
         modules: Vec::new(),
         own_time: false,
         limit,
     };
     for (step, limit) in STEPS {
-        let (package, old) = (package.path().display().to_string(), old.display().to_string());
+        let (package, old) = (package.path().display().to_string(), old.path().display().to_string());
         let command = ["sh", "-euc", SYSTEMD, "sh", step, &package, &old].map(String::from);
         let code = guest(limit).run(&cache, &command).unwrap_or_else(|error| panic!("{step}: {error:#}"));
         assert_eq!(code, 0, "{step}");

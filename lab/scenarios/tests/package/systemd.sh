@@ -1,4 +1,4 @@
-# Runs in a virtual machine with systemd. $1: the step, $2: the folder of the package, $3: the programs of release 0.1.0
+# Runs in a virtual machine with systemd. $1: the step, $2: the folder of the package, $3: that of release 0.1.0
 call() { # COMMAND CONTAINER
   echo '{"cniVersion":"1.0.0","name":"tartan","type":"tartan-cni"}' |
     CNI_COMMAND=$1 CNI_CONTAINERID=$2 CNI_NETNS=/run/netns/$2 CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin /opt/cni/bin/tartan-cni
@@ -35,11 +35,10 @@ reports_to_watchdog() { test "$(monotonic Watchdog)" -gt "$(monotonic ActiveEnte
 install() {
   step booted
   uplink
-  # Release 0.1.0 as people had it: its programs, a unit of their own, and a network.
-  install_old() { mkdir -p /opt/cni/bin /etc/tartan; cp "$1/tartan" "$1/tartand" /usr/local/bin; cp "$1/tartan-cni" /opt/cni/bin; }
-  install_old "$2"
-  printf '[Service]\nExecStart=/usr/local/bin/tartand\nRestart=on-failure\n[Install]\nWantedBy=multi-user.target\n' \
-    >/etc/systemd/system/tartand.service
+  # Release 0.1.0, with a plugin that was copied by hand, and a network.
+  dpkg -i "$2/tartan.deb"
+  mkdir -p /opt/cni/bin /etc/tartan
+  cp /usr/lib/cni/tartan-cni /opt/cni/bin
   echo 'log = "info" # ours' >/etc/tartan/tartand.toml
   systemctl daemon-reload
   systemctl enable --now tartand
@@ -53,14 +52,15 @@ install() {
   # The upgrade, while packets go from one to the other a hundred times a second.
   ip netns exec web ping -i 0.01 "$(address db)" >/root/ping &
   ping=$!
-  rm /etc/systemd/system/tartand.service /usr/local/bin/tartan /usr/local/bin/tartand
-  hash -r
+  old=$(main_pid)
   dpkg -i "$1/tartan.deb"
   wait_for healthy
+  test "$(main_pid)" != "$old"
   kill -INT $ping
   wait $ping || :
   tail -2 /root/ping
   grep -q ' 0% packet loss' /root/ping
+  test "$(sed -n 's/ packets transmitted.*//p' /root/ping)" -ge 100
   step upgraded
   grep -q ours /etc/tartan/tartand.toml
   tartan endpoints | grep -q web

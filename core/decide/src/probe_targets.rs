@@ -43,13 +43,12 @@ impl World {
             let of_family = |block: &&(Cidr, Option<IpAddr>)| block.0.family() == family;
             let (block, source) = routes.blocks.iter().find(of_family)?;
             let whole = self.mtu_to(&own, peer, path, network.is_segment());
-            let pods = self.pod_mtu(network).map_or(whole, |mtu| mtu.min(whole));
             Some(ProbeTarget {
                 network: network.name.clone(),
                 path: path.path,
                 local: (*source)?,
                 remote: tartan_ipam::own_address(block),
-                full: pods.max(Mtu::IPV6_MIN.min(whole)),
+                full: self.pod_mtu(network).map_or(whole, |mtu| mtu.min(whole)),
                 device,
             })
         };

@@ -315,6 +315,14 @@ fn each_path_that_is_tried_has_a_route_of_its_own() {
     assert_eq!(targets, [(Path::Sleeve, None), (Path::Direct, by("eth0")), (Path::Vxlan, by("tartan.1"))]);
 }
 
+/// People lower it because a link between the nodes carries no more.
+#[test]
+fn probes_are_no_larger_than_the_packets_of_pods() {
+    let world = with_sleeve("paths: [vxlan], mtu: 1250");
+    let targets = world.probe_targets(world.node(&id(2)).unwrap(), &world.decide(&Scope::Peer(id(2))));
+    assert_eq!(targets.iter().map(|target| u32::from(target.full)).collect::<Vec<_>>(), [1250]);
+}
+
 #[test]
 fn what_a_path_was_found_to_carry_is_said_on_its_routes() {
     let mut world = with_sleeve("paths: [sleeve]");

@@ -192,10 +192,15 @@ impl SocketApi {
             },
             Party::Node(_) | Party::Pod(_) => (None, None),
         };
-        let told = self.answer(Needs::NOTHING, move |view| match &service {
+        let explain = move |view: &View<'_>| match &service {
             Some(targets) => view.explain_service(&asked, targets),
             None => view.explain(&asked),
-        })?;
+        };
+        let mut told = self.answer(Needs::READINESS, explain.clone())?;
+        // Reading the rules and routes of other programs takes too long for each of many questions.
+        if told.problem.is_some() || told.hint.is_some() {
+            told = self.answer(Needs::STATUS, explain)?;
+        }
         Ok(Explanation { hint: told.hint.or(hint), ..told })
     }
 

@@ -29,6 +29,7 @@ use crate::reply::error_chain;
 use crate::state::NodeState;
 use datapath::DatapathSync;
 use foreign_rules::ForeignRules;
+use other_routes::OtherRoutes;
 
 /// How long removed links are gathered: all that go at once share one RCU grace period.
 const GATHER: Duration = Duration::from_millis(100);
@@ -79,7 +80,7 @@ pub(crate) struct KernelView {
     datapath: DatapathSync,
     foreign_rules: ForeignRules,
     /// Routes and rules of others that win over ours, in words.
-    other_routes: Vec<String>,
+    other_routes: OtherRoutes,
     is_guarded_by_programs: bool,
     filters_bridged_packets: bool,
     denied: Result<Vec<Denied>, String>,
@@ -94,7 +95,7 @@ impl<K: NodeKernel> KernelSync<K> {
             rows: Reconciler::new(NetnsRole::Node),
             datapath: DatapathSync::default(),
             foreign_rules: ForeignRules::default(),
-            other_routes: Vec::new(),
+            other_routes: OtherRoutes::default(),
             is_guarded_by_programs: kernel.is_guarded_by_programs(),
             filters_bridged_packets: kernel.filters_bridged_packets(),
             denied: Ok(Vec::new()),
@@ -417,7 +418,7 @@ impl KernelView {
     }
 
     /// Routes and rules of others that win over ours, as they were when somebody last looked at the node.
-    pub(crate) fn other_routes(&self) -> &[String] {
+    pub(crate) fn other_routes(&self) -> &OtherRoutes {
         &self.other_routes
     }
 

@@ -1,12 +1,12 @@
 //! Routes and rules of others that win over ours: packets to the pods of a peer would go another way. They are reported, never
 //! touched.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_decide::{Scope, World, is_retried, lower};
 use tartan_host::{Route, Row};
 use tartan_kernel::RouteMatch;
-use tartan_model::{Cidr, Family, NodeName};
+use tartan_model::{Cidr, Family, NodeId, NodeName};
 
 use crate::kernel::NodeKernel;
 
@@ -14,6 +14,17 @@ use crate::kernel::NodeKernel;
 const MAX_PEERS: usize = 128;
 /// The table that our routes are in (rtnetlink(7), `RT_TABLE_MAIN`).
 const MAIN: u32 = 254;
+/// The priority for a rule that is to come before one that was not found.
+const EARLY: u32 = 100;
+
+/// The routes that packets take instead of ours.
+#[derive(Debug, Default)]
+pub(crate) struct OtherRoutes {
+    /// Each of them, with what to do.
+    pub(crate) messages: Vec<String>,
+    /// The nodes whose pods' packets take one.
+    pub(crate) peers: BTreeSet<NodeId>,
+}
 
 /// Finds the routes that packets to the pods of other nodes take instead of ours. `is_in_sync` tells whether the kernel has all
 /// routes to a peer.
@@ -21,7 +32,8 @@ pub(super) fn find(
     kernel: &mut impl NodeKernel,
     world: &World,
     is_in_sync: impl Fn(&Scope) -> bool,
-) -> Vec<String> {
+) -> OtherRoutes {
+    let mut peers = BTreeSet::new();
     let mut found: BTreeMap<Option<RouteMatch>, (NodeName, Cidr, usize)> = BTreeMap::new();
     for peer in world.peers().take(MAX_PEERS) {
         let scope = Scope::Peer(peer.id);
@@ -31,13 +43,14 @@ pub(super) fn find(
             if taken.as_ref().and_then(|taken| taken.link.as_ref()) != route.links().next() {
                 let (.., count) = found.entry(taken).or_insert_with(|| (peer.name.clone(), route.dst, 0));
                 *count += 1;
+                peers.insert(peer.id);
             }
         }
     }
-    found
+    let messages = found
         .into_iter()
-        .map(|(taken, (peer, block, count))| describe(kernel, taken, &peer, block, count))
-        .collect()
+        .map(|(taken, (peer, block, count))| describe(kernel, world, taken, &peer, block, count));
+    OtherRoutes { messages: messages.collect(), peers }
 }
 
 /// Of each block the route that packets should take. Behind it stand those that are only tried, and the one that drops what must
@@ -57,6 +70,7 @@ fn first_routes(rows: &[Row]) -> impl Iterator<Item = &Route> {
 
 fn describe(
     kernel: &mut impl NodeKernel,
+    world: &World,
     taken: Option<RouteMatch>,
     peer: &NodeName,
     block: Cidr,
@@ -76,9 +90,13 @@ fn describe(
         );
     }
     let rule = kernel.rule_to(block.family(), table);
+    // Of rules with one priority the older is asked first (`fib_nl_newrule`, net/core/fib_rules.c).
+    let priority = rule.map_or(EARLY, |priority| priority.saturating_sub(1));
+    let mut pools = world.networks().flat_map(|network| network.ranges());
+    let pods = pools.find(|pool| pool.contains(block.first())).unwrap_or(block);
     let rule = rule.map_or_else(|| "a rule".into(), |priority| format!("rule {priority}"));
     format!(
         "{whose} {how}: {rule}, which is not tartan's, leads to table {table} with a route to {dst}; have the main table asked \
-         first: {ip} rule add to {block} lookup main priority 100"
+         first: {ip} rule add to {pods} lookup main priority {priority}"
     )
 }

@@ -272,7 +272,14 @@ impl View<'_> {
         // Without an answer to handshakes it may as well be down.
         let is_refused = || self.tunnel.failure_with(node) != Some(Failure::NoAnswer);
         let no_keys = || self.state.world().missing_keys(node).filter(|_| is_refused());
-        self.missing_route(node).map(Into::into).or_else(|| no_keys().map(|reason| reason.to_string()))
+        let route = self.missing_route(node).or_else(|| self.other_route(node));
+        route.map(Into::into).or_else(|| no_keys().map(|reason| reason.to_string()))
+    }
+
+    /// Why a node does not answer, if packets to its pods go another way.
+    pub(super) fn other_route(&self, node: &NodeId) -> Option<&'static str> {
+        let wins = self.kernel.other_routes().peers.contains(node);
+        wins.then_some("another program's route or rule on this node leads its pods' packets elsewhere; see which: tartan status")
     }
 
     /// What a person should know of peers that are not reached.
@@ -321,7 +328,7 @@ impl View<'_> {
         reports.extend(self.pods_without_interface());
         reports.extend(self.pools_beside_pod_cidrs());
         reports.extend(self.unfiltered_bridges(false));
-        let others = self.kernel.other_routes().iter();
+        let others = self.kernel.other_routes().messages.iter();
         reports.extend(others.map(|message| Report::new("OtherRouteWins", message)));
         reports
     }

@@ -26,7 +26,13 @@ impl View<'_> {
             ));
         }
         let explained = self.state.world().explain(asked, self);
-        explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))
+        let told = explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))?;
+        // Probes are not forwarded, so they pass a firewall that drops the packets of pods.
+        let firewall = self.kernel.foreign_rules().first().filter(|_| told.verdict == Verdict::Allow);
+        Ok(Explanation {
+            hint: told.hint.or_else(|| firewall.map(|rule| format!("on this node, {rule}"))),
+            ..told
+        })
     }
 
     /// The same of a connection to a Service: that to the first pod behind it which is denied, or else to the first.
@@ -74,7 +80,8 @@ impl Ways for View<'_> {
     }
 
     fn path_error(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<String> {
-        self.prober.path_error(node, network, family, self.prober.moment(self.now))
+        let error = self.prober.path_error(node, network, family, self.prober.moment(self.now))?;
+        Some(self.other_route(node).map_or(error, Into::into))
     }
 
     fn missing_router(&self) -> Option<IpAddr> {

@@ -49,6 +49,17 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     let rule = "ip route add 10.0.0.0/8 dev wg0 table 77; ip rule add lookup 77 priority 50";
     sh(&lab, "n1", &format!("ip route del {half} dev wg0; {rule}"));
     told_of("rule");
-    sh(&lab, "n1", "ip rule del lookup 77 priority 50");
+    // What probes find is put down to the rule, not to a firewall.
+    wait_until("the rule explains the loss", PATIENCE, || {
+        lab.verb("n1", &["explain", "default/p1", &format!("{}:80", half.replace("0/25", "2"))])
+            .stdout
+            .contains("route or rule")
+    });
+    assert!(told(&lab, "n1", "PeerNotAnswering").contains("route or rule"));
+    let message = told(&lab, "n1", "OtherRouteWins");
+    let advice = message.rsplit(": ").next().expect("a command").trim();
+    assert_eq!(advice, "ip rule add to 10.244.0.0/16 lookup main priority 49");
+    sh(&lab, "n1", advice);
+    assert!(lab.full_within(PATIENCE).is_some());
     wait_until("all is well", PATIENCE, || told(&lab, "n1", "OtherRouteWins").is_empty());
 }

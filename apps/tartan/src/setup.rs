@@ -50,6 +50,9 @@ const MACHINES: &str = "gossip://";
 struct Done {
     /// The ClusterNetworks that there are now.
     networks: Vec<String>,
+    /// Whether this setup has made them.
+    #[serde(skip)]
+    are_networks_new: bool,
     /// The files that were written.
     written: Vec<PathBuf>,
     /// What may hurt later, and what to do about it.
@@ -86,6 +89,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
     if known.is_empty() && shared.lab.is_none() {
         done.warnings.extend(outside::warning(pools.as_deref()));
     }
+    done.are_networks_new = known.is_empty();
     done.networks = if known.is_empty() { make_network(&agent, args.preset, pools)? } else { known };
     // A machine without an uplink runs its pods all the same.
     match agent.wait_for_all() {
@@ -370,7 +374,8 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
 /// What was done, its warnings and the commands that may come next.
 fn text(done: &Done) -> String {
     let written = done.written.iter().map(|path| format!("wrote {}\n", path.display()));
-    let networks = done.networks.iter().map(|name| format!("network {name} exists\n"));
+    let state = if done.are_networks_new { "was created" } else { "exists" };
+    let networks = done.networks.iter().map(|name| format!("network {name} {state}\n"));
     let warnings = done.warnings.iter().map(|warning| format!("warning: {warning}\n"));
     let next = done.next.iter().map(|command| format!("  {command}\n"));
     written.chain(networks).chain(warnings).chain(["next:\n".into()]).chain(next).collect()

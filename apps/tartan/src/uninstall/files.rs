@@ -66,7 +66,10 @@ impl Files {
         files.ours.extend(RUN.iter().map(|name| places.run.join(name)).filter(|path| is_there(path)));
         files.take_database(places);
         files.ours.extend(STATE.iter().map(|name| places.state.join(name)).filter(|path| is_there(path)));
-        let config = places.config.iter().map(|path| format!("{}: written by a person", path.display()));
+        let config = places
+            .config
+            .iter()
+            .map(|path| format!("{}: the configuration, which only a purge removes", path.display()));
         files.kept.extend(config);
         files
     }

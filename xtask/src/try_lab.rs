@@ -39,7 +39,8 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     debian::ensure(debian::TO_BUILD)?;
     println!("\n2/4 building the three programs (minutes the first time, seconds after)");
     let words = ["build", "--profile", "try", "-p", "tartan", "-p", "tartand", "-p", "tartan-cni"];
-    run::shown(&mut run::cargo(root, &words))?;
+    // That leaves out the store `kubernetes`.
+    run::shown(run::cargo(root, &words).arg("--no-default-features"))?;
     let lab =
         Lab { root, program: program(root)?, name: value_of(&options.up, "--name").unwrap_or(DEFAULT_NAME) };
     println!("\n3/4 the lab `{}`", lab.name);
@@ -162,6 +163,17 @@ mod tests {
         assert_eq!(
             up_arguments(&flags("--nodes=5 --pods 1 --family dual")),
             flags("lab up --preset flannel --nodes=5 --pods 1 --family dual")
+        );
+    }
+
+    /// No other step builds the agent without that store.
+    #[test]
+    fn only_the_start_of_a_backend_names_the_store_kubernetes() {
+        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apps/tartand/src");
+        let words = ["-rlE", "--exclude-dir=kube", "tartan_store_kube|(cluster|super)::kube", "."];
+        assert_eq!(
+            run::captured(&mut run::command("grep", &sources, &words)).unwrap().trim(),
+            "./cluster/start.rs"
         );
     }
 

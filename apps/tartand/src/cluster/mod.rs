@@ -4,6 +4,7 @@ mod backend;
 mod barrier;
 mod entry;
 mod gossip;
+#[cfg(feature = "kubernetes")]
 pub mod kube;
 pub mod kv;
 mod leave;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use anyhow::Context;
 
 use crate::cluster::gossip::GossipCluster;
-use crate::cluster::kube::KubeCluster;
 use crate::cluster::kv::{KvCluster, Stores};
 use crate::cluster::{ClusterBackend, EventSink, servers};
 use crate::config::{Config, StoreUrl};
@@ -37,8 +36,22 @@ fn join(
     let stores = match &config.store {
         StoreUrl::Sqlite(path) => Stores::sqlite(path, metrics)?,
         StoreUrl::Etcd(url) => Stores::etcd(url, &config.etcd, metrics)?,
-        StoreUrl::Kubernetes(kubeconfig) => {
-            return Ok(KubeCluster::start(identity, kubeconfig, config.labels.clone(), events)?);
+        #[cfg(feature = "kubernetes")]
+        StoreUrl::Kubernetes(file) => {
+            use tartan_store_kube::KubeConfig;
+            let kubeconfig = file.clone().map_or(KubeConfig::InCluster, KubeConfig::File);
+            return Ok(super::kube::KubeCluster::start(
+                identity,
+                &kubeconfig,
+                config.labels.clone(),
+                events,
+            )?);
+        }
+        #[cfg(not(feature = "kubernetes"))]
+        StoreUrl::Kubernetes(_) => {
+            anyhow::bail!(
+                "this tartand was built without the store kubernetes; take that of the package or the image"
+            )
         }
         StoreUrl::Gossip => return Ok(GossipCluster::start(identity, config, events)?),
     };

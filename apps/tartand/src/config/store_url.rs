@@ -7,7 +7,6 @@ use std::str::FromStr;
 use clap::Args;
 use tartan_store::StoreError;
 use tartan_store_etcd::{EtcdFiles, EtcdUrl};
-use tartan_store_kube::KubeConfig;
 
 /// The store's URL: `sqlite:///PATH`, `etcd://HOST:PORT,…`, `kubernetes` or `gossip`.
 #[derive(Debug, Clone, serde::Deserialize)]
@@ -17,8 +16,8 @@ pub enum StoreUrl {
     Sqlite(PathBuf),
     /// Servers across the network.
     Etcd(EtcdUrl),
-    /// The API server of a Kubernetes cluster.
-    Kubernetes(KubeConfig),
+    /// The API server of a Kubernetes cluster: that of a kubeconfig, or else the one that a pod is given.
+    Kubernetes(Option<PathBuf>),
     /// The nodes themselves.
     Gossip,
 }
@@ -58,7 +57,7 @@ impl StoreUrl {
     /// Takes the kubeconfig that says where the API server is and who asks it.
     pub fn with_kubeconfig(self, kubeconfig: Option<PathBuf>) -> Result<StoreUrl, String> {
         match (self, kubeconfig) {
-            (StoreUrl::Kubernetes(_), Some(file)) => Ok(StoreUrl::Kubernetes(KubeConfig::File(file))),
+            (StoreUrl::Kubernetes(_), Some(file)) => Ok(StoreUrl::Kubernetes(Some(file))),
             (store, None) => Ok(store),
             (store, Some(_)) => Err(format!(
                 "store = \"{store}\" does not use the key kubeconfig; remove it, or set store to \"kubernetes\""
@@ -116,7 +115,7 @@ impl FromStr for StoreUrl {
                 .map_err(|error: tartan_store_etcd::ConfigError| error.to_string());
         }
         if text == "kubernetes" {
-            return Ok(StoreUrl::Kubernetes(KubeConfig::InCluster));
+            return Ok(StoreUrl::Kubernetes(None));
         }
         if text == "gossip" {
             return Ok(StoreUrl::Gossip);
@@ -157,11 +156,9 @@ mod tests {
         let store = |text: &str| text.parse::<StoreUrl>().unwrap();
         let file = || Some(PathBuf::from("/etc/tartan/kubeconfig"));
         let in_cluster = store("kubernetes").with_kubeconfig(None);
-        assert!(matches!(in_cluster, Ok(StoreUrl::Kubernetes(KubeConfig::InCluster))));
+        assert!(matches!(in_cluster, Ok(StoreUrl::Kubernetes(None))));
         let by_file = store("kubernetes").with_kubeconfig(file());
-        assert!(
-            matches!(by_file, Ok(StoreUrl::Kubernetes(KubeConfig::File(path))) if Some(&path) == file().as_ref())
-        );
+        assert!(matches!(by_file, Ok(StoreUrl::Kubernetes(Some(path))) if Some(&path) == file().as_ref()));
         assert!(store("sqlite:///s.db").with_kubeconfig(file()).unwrap_err().contains("remove it"));
         let keys = EtcdKeys { etcd_user: Some("tartan".into()), ..EtcdKeys::default() };
         assert!(keys.check(&store("kubernetes")).is_err());

@@ -113,7 +113,11 @@ impl OwnObjects {
         owner: &KubeNode,
         now: Instant,
     ) -> Result<(), KubeError> {
-        let Some(node) = self.node.clone().filter(|_| self.state_object.is_due(now)) else { return Ok(()) };
+        let Some(mut node) = self.node.clone().filter(|_| self.state_object.is_due(now)) else {
+            return Ok(());
+        };
+        // An agent that starts may not have taken in its Node yet. Without these labels, selectors of other nodes would miss it.
+        node.labels.extend(owner.labels().clone());
         let pod_cidrs = self.pod_cidrs.iter().copied().collect();
         let spec = NodeStateSpec { node, pod_cidrs, bgp: owner.bgp() };
         let wanted = NodeState::new(&owner.metadata, spec);

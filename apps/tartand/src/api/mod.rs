@@ -19,7 +19,7 @@ use nix::unistd::Pid;
 use serde::Serialize;
 use tartan_api::calico::IpPool;
 use tartan_api::cni::{Add, Del, Gc};
-use tartan_api::explain::{Explain, Explanation, Party};
+use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::mesh::PasswordTest;
 use tartan_api::network::Network;
 use tartan_api::object::{Object, ObjectKind};
@@ -89,7 +89,7 @@ impl SocketApi {
             Request::Ready { network } => self.ask(Needs::NOTHING, move |view| view.admits(&network)),
             Request::Status => self.ask_with_members(Needs::STATUS, |view, members| Ok(view.status(members))),
             Request::Nodes => self.ask_with_members(Needs::NOTHING, |view, members| Ok(view.nodes(members))),
-            Request::Peers => self.ask(Needs::NOTHING, |view| Ok(view.peers())),
+            Request::Peers => self.peers(),
             Request::Endpoints => self.ask(Needs::DENIALS, |view| view.endpoints()),
             Request::Denied => self.ask(Needs::DENIALS.and(Needs::READINESS), |view| view.denied()),
             Request::Explain(asked) => Ok(ok(&self.explain(asked)?)),
@@ -196,12 +196,31 @@ impl SocketApi {
             Some(targets) => view.explain_service(&asked, targets),
             None => view.explain(&asked),
         };
-        let mut told = self.answer(Needs::READINESS, explain.clone())?;
+        let mut told = self.answer(Needs::NOTHING, explain.clone())?;
         // Reading the rules and routes of other programs takes too long for each of many questions.
-        if told.problem.is_some() || told.hint.is_some() {
+        if told.problem.is_some() {
             told = self.answer(Needs::STATUS, explain)?;
         }
-        Ok(Explanation { hint: told.hint.or(hint), ..told })
+        let hint = match told.hint.or(hint) {
+            None if told.verdict == Verdict::Allow => self.firewall_hint()?,
+            hint => hint,
+        };
+        Ok(Explanation { hint, ..told })
+    }
+
+    /// Points to a firewall that drops packets of pods, if one was found and is still there. Probes pass it, as they are not
+    /// forwarded.
+    fn firewall_hint(&self) -> Result<Option<String>, Failure> {
+        let has_one = |view: &View<'_>| Ok(!view.kernel.foreign_rules().is_empty());
+        let is_there = self.answer(Needs::NOTHING, has_one)? && self.answer(Needs::READINESS, has_one)?;
+        Ok(is_there
+            .then(|| "a firewall of this node drops some packets of pods; see which: tartan status".into()))
+    }
+
+    /// What `tartan peers` shows. Routes of other programs are read again before they are blamed.
+    fn peers(&self) -> Result<Answer, Failure> {
+        let blames = self.answer(Needs::NOTHING, |view| Ok(!view.kernel.other_routes().peers.is_empty()))?;
+        self.ask(if blames { Needs::STATUS } else { Needs::NOTHING }, |view| Ok(view.peers()))
     }
 
     fn service_at(&self, address: IpAddr, asked: &Explain) -> Result<Option<ServiceTargets>, Failure> {

@@ -158,7 +158,8 @@ impl<K: NodeKernel> KernelSync<K> {
         if needs.kernel {
             self.view.rows.read_settings(&mut self.kernel);
             self.view.foreign_rules.refresh(&mut self.kernel, state.world(), needs.foreign_rules, now);
-            if needs.foreign_rules == Freshness::Now {
+            // Those that were found are given as the reason why peers do not answer, so they must not be old.
+            if needs.foreign_rules == Freshness::Now || !self.view.other_routes.peers.is_empty() {
                 let rows = &self.view.rows;
                 let is_in_sync = |scope: &Scope| rows.out_of_sync(&RowOwner::Scope(scope.clone())).is_empty();
                 self.view.other_routes = other_routes::find(&mut self.kernel, state.world(), is_in_sync);

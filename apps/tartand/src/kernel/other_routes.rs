@@ -91,7 +91,11 @@ fn describe(
     }
     let rule = kernel.rule_to(block.family(), table);
     // Of rules with one priority the older is asked first (`fib_nl_newrule`, net/core/fib_rules.c).
-    let priority = rule.map_or(EARLY, |priority| priority.saturating_sub(1));
+    let Some(priority) = rule.map_or(Some(EARLY), |priority| priority.checked_sub(1)) else {
+        return format!(
+            "{whose} {how}: a rule of another program with priority 0 leads to table {table}; give it a higher number"
+        );
+    };
     let mut pools = world.networks().flat_map(|network| network.ranges());
     let pods = pools.find(|pool| pool.contains(block.first())).unwrap_or(block);
     let rule = rule.map_or_else(|| "a rule".into(), |priority| format!("rule {priority}"));

@@ -26,13 +26,7 @@ impl View<'_> {
             ));
         }
         let explained = self.state.world().explain(asked, self);
-        let told = explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))?;
-        // Probes are not forwarded, so they pass a firewall that drops the packets of pods.
-        let firewall = self.kernel.foreign_rules().first().filter(|_| told.verdict == Verdict::Allow);
-        Ok(Explanation {
-            hint: told.hint.or_else(|| firewall.map(|rule| format!("on this node, {rule}"))),
-            ..told
-        })
+        explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))
     }
 
     /// The same of a connection to a Service: that to the first pod behind it which is denied, or else to the first.

@@ -49,7 +49,7 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     let rule = "ip route add 10.0.0.0/8 dev wg0 table 77; ip rule add lookup 77 priority 50";
     sh(&lab, "n1", &format!("ip route del {half} dev wg0; {rule}"));
     told_of("rule");
-    // What probes find is put down to the rule, not to a firewall.
+    // The agent blames the rule for lost probes, not a firewall.
     wait_until("the rule explains the loss", PATIENCE, || {
         lab.verb("n1", &["explain", "default/p1", &format!("{}:80", half.replace("0/25", "2"))])
             .stdout

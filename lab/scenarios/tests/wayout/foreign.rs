@@ -50,7 +50,7 @@ fn drops_and_is_told(lab: &Lab, chain: &str) {
     assert!(told.len() == 1 && told[0].contains(chain) && told[0].contains("10.244.0.0/16"), "{told:?}");
     assert_eq!(lab.verb("n1", &["status"]).stdout.matches("let it pass").count(), 1);
     let explained = lab.verb("n1", &["explain", &of("n1").0, &format!("{to}:80")]).stdout;
-    assert!(explained.contains(chain), "{explained}");
+    assert!(explained.contains("a firewall of this node"), "{explained}");
     follow(lab, &told[0]);
     assert_eq!(reasons(lab), Vec::<String>::new());
     assert!(ask(&from, to, PATIENCE).is_some(), "after what was advised");

@@ -1,4 +1,4 @@
-# Gives Tartan's agents a share of the API server of their own: they do not wait behind other service accounts, nor those behind them.
+# Gives Tartan's agents a share of the API server of their own, so that agents and other service accounts do not delay each other.
 # Before Kubernetes 1.29 write another version for `v1`: kubectl api-versions | grep flowcontrol
 apiVersion: flowcontrol.apiserver.k8s.io/v1
 kind: PriorityLevelConfiguration

@@ -43,7 +43,7 @@ pub enum ConfigError {
     #[error("the certificates or credentials for the API server cannot be used")]
     Credentials(#[source] Box<kube::Error>),
     /// The file with the token cannot be read.
-    #[error("the token for the API server in {}", path.display())]
+    #[error("cannot read the token for the API server from {}", path.display())]
     Token {
         /// The file.
         path: PathBuf,

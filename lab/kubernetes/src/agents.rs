@@ -32,7 +32,7 @@ use crate::proxy::Proxy;
 /// How long agents may take to find each other.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the configuration of agents says about the store.
+/// The line about the store in the configuration of agents.
 const STORE: &str = "store = \"kubernetes\"\n";
 /// Runs a command with a folder at the place of a pod's service account. `/var` is hidden, so that the machine gets no such place.
 const WITH_ACCOUNT: &str = "mount -t tmpfs tmpfs /var; mkdir -p /var/run/secrets/kubernetes.io; \

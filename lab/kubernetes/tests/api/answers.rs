@@ -80,8 +80,10 @@ fn start_again(agents: &Agents, web: IpAddr, what: &str) {
     agents.end_pod("again").unwrap_or_else(|error| panic!("DEL with {what}: {error:#}"));
     let again = agents.add_pod("n1", "again", &AGAIN);
     let again = again.unwrap_or_else(|error| panic!("ADD with {what}: {error:#}")).addresses[0];
-    assert!(answers(&netns(agents, "foe"), again), "{what}: the pod is not reached from the other node");
-    assert_eq!(answers(&netns(agents, "again"), web), answers(&netns(agents, "friend"), web), "{what}");
+    wait_until(&format!("the pod has its network and its rights with {what}"), CATCH_UP, || {
+        let [own, friends] = ["again", "friend"].map(|pod| answers(&netns(agents, pod), web));
+        answers(&netns(agents, "foe"), again) && own == friends
+    });
 }
 
 fn answer_wrongly(agents: &Agents) {

@@ -1,4 +1,4 @@
-//! As whom agents ask the API server, and how it treats them.
+//! Agents authenticate with the token of a service account, and get a share of the API server by it.
 
 use std::fs;
 

@@ -56,6 +56,7 @@ install() {
   dpkg -i "$1/tartan.deb"
   wait_for healthy
   test "$(main_pid)" != "$old"
+  sleep 2
   kill -INT $ping
   wait $ping || :
   tail -2 /root/ping

@@ -22,7 +22,7 @@ pub(super) struct FlannelNode<'a> {
     pub(super) number: u8,
 }
 
-/// What flanneld reads of another node.
+/// Another node, as flanneld reads it.
 struct Peer {
     range: String,
     mac: String,

@@ -130,7 +130,7 @@ impl KernelState {
 
     /// Our addresses.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
-        self.rows.iter().filter_map(|row| if let Row::Address(address) = row { Some(address) } else { None })
+        self.rows.addresses()
     }
 
     /// Our routes.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac};
 
 use crate::policy::{PeerSetId, PolicyKey, PolicyRow};
-use crate::{Key, Link, Row, SysctlKey, XfrmKey, XfrmRow};
+use crate::{Address, Key, Link, Row, SysctlKey, XfrmKey, XfrmRow};
 
 /// Rows by key: what is wanted, or what there is.
 ///
@@ -177,6 +177,13 @@ impl Rows {
             })
         });
         settings.chain(others.map(|(key, _)| key))
+    }
+
+    /// All addresses, without a search through all rows.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
+        let least = InterfaceAddress::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+        let rows = least.into_iter().flat_map(|least| self.entries_from(Key::Address(IfName::LEAST, least)));
+        rows.map_while(|(_, row)| if let Row::Address(address) = row { Some(address) } else { None })
     }
 
     /// The keys of the routes over a link; takes a search through all routes.

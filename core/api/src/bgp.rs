@@ -16,13 +16,13 @@ pub const MAX_BGP_PEERS: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Bgp {
-    /// The number of the nodes' autonomous system; 64512 unless given.
+    /// The autonomous system (AS) of the nodes. Default: 64512.
     #[serde(default = "Bgp::usual_as")]
     pub as_number: NonZeroU32,
-    /// Whether BFD notices within a second that a node is cut off or dead; it does unless given.
+    /// Whether nodes notice by BFD that another one is cut off or dead. Default: `true`.
     #[serde(default = "Bgp::usual_bfd")]
     pub bfd: bool,
-    /// Routers outside of the cluster that every node exchanges routes with.
+    /// Up to 64 routers outside the cluster that every node exchanges routes with. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<BgpRouter>,
 }
@@ -31,24 +31,27 @@ pub struct Bgp {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BgpRouter {
-    /// Its address.
+    /// The router's address. Default: required.
     pub address: IpAddr,
-    /// The number of its autonomous system.
+    /// The router's AS. Default: required.
     pub as_number: NonZeroU32,
-    /// The most prefixes that it may announce; with one more its session ends. 1000 unless given.
+    /// The most prefixes that it may announce. With one more its session ends for a minute, and none of its routes is used.
+    /// Default: 1000.
     #[serde(default = "BgpRouter::usual_max_prefixes")]
     pub max_prefixes: u32,
-    /// The password with which both sides sign their packets (TCP MD5, RFC 2385); none unless given.
+    /// `{secretKeyRef: {name, key}}`: a file on each node with the password for TCP MD5, RFC 2385
+    /// (docs/guides/bgp.md#passwords-and-ttl-security). Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<PasswordSource>,
-    /// Whether nodes drop its packets if another router has passed them on (RFC 5082); they do not unless given.
+    /// Whether nodes drop its packets unless they come from their own link (RFC 5082). Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ttl_security: bool,
-    /// What the nodes' autonomous system is to this one (RFC 9234); nothing unless given.
+    /// What the nodes' AS is to the router's, by RFC 9234: `customer`, `provider`, `peer`, `rs-client` or `rs-server`
+    /// (docs/guides/bgp.md#roles). Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_role: Option<BgpRole>,
-    /// Whether BFD notices within a second that it can no longer be reached, and tells it the same of nodes. It has to
-    /// have BFD, too.
+    /// Whether nodes notice by BFD that it is dead (docs/guides/bgp.md#restarts-and-failures). It has to have BFD, too.
+    /// Default: `false`.
     #[serde(default)]
     pub bfd: bool,
 }

@@ -64,52 +64,60 @@ pub struct Metadata {
     pub name: NetworkName,
 }
 
-/// The part of a ClusterNetwork that people vary. Keys that this release does not serve may be written with the
-/// one value that it does serve, so that a file can say so plainly.
+/// The settings of a ClusterNetwork. The reference of objects is generated from the comments of its fields, and of theirs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Spec {
-    /// Whose defaults apply; `flannel` unless given.
+    /// `flannel`, `canal`, `calico` or `weave` (docs/guides/mesh.md): sets the defaults of the other keys. Default:
+    /// `flannel`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preset: Option<Preset>,
-    /// The ranges that pods get addresses from; unless given `10.244.0.0/16`, or `10.32.0.0/12` with the preset `weave`.
+    /// 1 to 64 address ranges for pods (docs/guides/pools-and-networks.md); without effect where there are IPPools. With the
+    /// store `gossip` no `firstBlock`, `lastBlock` and `reservations`. Default: `10.244.0.0/16`; `weave`: `10.32.0.0/12`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pools: Option<Vec<Pool>>,
-    /// How nodes reach each other's pods.
+    /// Where direct routes come from: `overlay` from what nodes publish in the store, `bgp` from the nodes themselves.
+    /// Default: `overlay`; `calico`: `bgp`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fabric: Option<Fabric>,
-    /// The paths that may be used, best first.
+    /// `direct`, `vxlan`, `sleeve` and `relay`, best first (docs/guides/paths.md). Default: `[vxlan]`; `calico`: `[direct]`;
+    /// `weave`: `[vxlan, sleeve, relay]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paths: Option<Vec<Path>>,
-    /// How pods are attached to their node.
+    /// `bridge`: pods are ports of a bridge. With the preset `weave` the bridges of all nodes are one segment, which one
+    /// network can be. `routed`: each pod has a /32 and /128, with the host's end as its gateway. Default: `flannel`,
+    /// `weave`: `bridge`, else `routed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attachment: Option<Attachment>,
-    /// VXLAN's numbers.
+    /// The numbers and the driver of VXLAN. Default: `{vni: 1, port: 8472, driver: kernel}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vxlan: Option<Vxlan>,
-    /// How nodes speak BGP, where the fabric is `bgp`.
+    /// How nodes speak BGP, where the fabric is `bgp` (docs/guides/bgp.md). Default: `{asNumber: 64512, bfd: true}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bgp: Option<Bgp>,
-    /// Whether traffic that leaves the cluster takes the node's address; it does unless given.
+    /// Whether pods leave the cluster with their node's address (docs/guides/way-out.md). Default: `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub masquerade: Option<bool>,
-    /// Destinations outside the cluster to which pods keep their own address all the same; none unless given.
+    /// Up to 64 ranges outside the cluster that see the pods' own addresses. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub masquerade_exempt: Option<Vec<Cidr>>,
-    /// The pods' MTU in bytes, or `auto`: the underlay's less the overhead.
+    /// The pods' MTU in bytes, or `auto`: the uplink's less the overhead. Default: `auto`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<MtuChoice>,
-    /// Whether network policy is enforced for its pods; the preset says unless given.
+    /// Whether network policies are enforced. Default: `flannel`: `false`, else `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<bool>,
-    /// Whether policies say what a pod may send to its own node. The `apply` that has a network enforce policies fills in
-    /// `policy`; networks of before there was this key stay at `allow`.
+    /// `policy` or `allow`: what pods may send to their own node (docs/guides/network-policy.md#pods-and-their-own-node). The
+    /// `apply` that turns policies on fills it in; networks that were stored without it stay at `allow`. Default: `policy`
+    /// for new networks with policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_to_node: Option<EgressToNode>,
-    /// Whether traffic between nodes is encrypted; the preset says unless given.
+    /// `off`, `preferred` or `required`: whether packets between nodes are encrypted (docs/guides/encryption.md). The
+    /// strictest of all networks holds. Default: `off`; `weave`: `preferred`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
-    /// Whether proxies of pods ask agents about calls, so that policies may depend on them; they do not unless given.
+    /// Whether policies may depend on requests and certificates, about which proxies of pods ask the agent
+    /// (docs/guides/service-mesh.md). Needs `policy: true`. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
 }
@@ -149,13 +157,13 @@ impl TryFrom<String> for Fabric {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Vxlan {
-    /// The network identifier; 1 unless given.
+    /// The network identifier, 1 to 16777215. Each network needs its own. Default: 1.
     #[serde(default = "Vxlan::usual_vni")]
     pub vni: Vni,
-    /// The UDP port; 8472 unless given.
+    /// The UDP port. Networks with different drivers need different ports. Default: 8472.
     #[serde(default = "Vxlan::usual_port")]
     pub port: Port,
-    /// What encapsulates the packets; the kernel's own VXLAN unless given.
+    /// `kernel` or `openvswitch`. The latter is for segments, and needs the kernel module of that name. Default: `kernel`.
     #[serde(default, skip_serializing_if = "VxlanDriver::is_kernel")]
     pub driver: VxlanDriver,
 }

@@ -331,13 +331,20 @@ impl<'de> Deserialize<'de> for Pool {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase", deny_unknown_fields)]
         struct Written {
+            /// The range, at least 16 addresses. Default: required.
             cidr: Cidr,
+            /// The prefix length of a block: not shorter than the pool's, at most 30 (IPv6: 126). Default: 24 (IPv6: 64), or
+            /// two bits more than the range; preset `calico`: 26 (IPv6: 122).
             #[serde(default)]
             block_size: Option<u8>,
+            /// The first block that nodes get. Default: the first of the range.
             #[serde(default)]
             first_block: Option<Cidr>,
+            /// The last block that nodes get. Default: the last of the range.
             #[serde(default)]
             last_block: Option<Cidr>,
+            /// `{node, block}`: blocks that only the node of this name may have; at most 5,000, no block twice. Default:
+            /// none.
             #[serde(default)]
             reservations: Vec<Reservation>,
         }

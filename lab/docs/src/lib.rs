@@ -1,9 +1,14 @@
-//! Finds the examples in README and `docs/`, so that tests can have the real programs parse them.
+//! Finds the examples in README and `docs/`, so that tests can have the real programs parse them, and generates the
+//! reference's tables.
 
 #![allow(clippy::expect_used, reason = "a test that cannot read the documentation stops")]
 
+mod generated;
+
 use std::fs;
 use std::path::{Path, PathBuf};
+
+pub use generated::{DocumentedKey, assert_generated, documented_fields, in_camel_case, key_table};
 
 /// A block of code on a page.
 #[derive(Debug, Clone, PartialEq, Eq)]

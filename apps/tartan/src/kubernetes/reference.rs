@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use serde_json::Value;
 use tartan_api::istio::{AuthorizationSpec, Operation, Source};
-use tartan_docs::pages;
+use tartan_docs::{assert_generated, documented_fields, in_camel_case, key_table, pages};
 
 use super::schemas::schemas;
 
@@ -57,12 +57,20 @@ fn all_keys(schema: &Value) -> BTreeSet<String> {
 fn keys_of<T: Default + Debug>() -> Vec<String> {
     let text = format!("{:?}", T::default());
     let fields = text.split(' ').filter_map(|word| word.strip_suffix(':')).filter(|field| *field != "others");
-    let in_camel_case = |field: &str| {
-        let mut words = field.split('_');
-        let first = words.next().unwrap().to_owned();
-        words.fold(first, |key, word| key + &word[..1].to_uppercase() + &word[1..])
-    };
     fields.map(in_camel_case).collect()
+}
+
+#[test]
+fn the_tables_of_a_network_are_generated() {
+    let tables = [
+        ("key of `spec`", "core/api/src/network.rs", "Spec"),
+        ("key of a pool", "core/model/src/pool.rs", "Written"),
+        ("key of `spec.vxlan`", "core/api/src/network.rs", "Vxlan"),
+        ("key of `spec.bgp`", "core/api/src/bgp.rs", "Bgp"),
+        ("key of a peer in `spec.bgp.peers`", "core/api/src/bgp.rs", "BgpRouter"),
+    ];
+    let tables = tables.map(|(heading, path, name)| key_table(heading, &documented_fields(path, name)));
+    assert_generated("docs/reference/objects.md", "the types of a ClusterNetwork", &tables.join("\n"));
 }
 
 #[test]

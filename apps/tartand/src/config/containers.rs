@@ -26,14 +26,16 @@ pub struct ContainerConfig {
 /// The keys as they are written.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct ContainerKeys {
-    /// Docker's socket, where the agent asks for names and labels of containers; empty: it does not ask [default:
-    /// /run/docker.sock, but nothing with the store `kubernetes` or another run folder]
+    /// Docker's socket, where the agent asks for the names and labels of containers, and what runs. Empty: it does not ask
+    /// [default: `/run/docker.sock`; none with another `run_dir` or the store `kubernetes`]
     #[arg(long, env = "TARTAN_DOCKER_SOCKET", value_name = "FILE")]
     pub(super) docker_socket: Option<String>,
-    /// podman's socket, for the same [default: /run/podman/podman.sock, with the same exceptions]
+    /// podman's socket, where the agent asks for the labels of containers. Empty, or if there is no such socket: the options
+    /// of `--network` are all labels [default: `/run/podman/podman.sock`, with the same exceptions]
     #[arg(long, env = "TARTAN_PODMAN_SOCKET", value_name = "FILE")]
     pub(super) podman_socket: Option<String>,
-    /// Whether to serve the names of containers as NAME.tartan, by DNS [default: true, with the same exceptions]
+    /// Whether the agent serves the names of containers, as `NAME.tartan` by DNS at port 53 of 169.254.1.53 [default: `true`,
+    /// with the same exceptions]
     #[arg(long, env = "TARTAN_NAMES", value_name = "BOOL", action = clap::ArgAction::Set)]
     pub(super) names: Option<bool>,
 }

@@ -1,22 +1,23 @@
 //! The reference has every key, and every configuration in the documentation is one.
 
-use tartan_docs::{blocks, keys_named_by, pages, root};
+use std::collections::BTreeSet;
 
-use super::File;
+use clap::CommandFactory;
+use tartan_docs::{DocumentedKey, assert_generated, blocks, key_table, keys_named_by, root};
+
+use super::{File, Flags};
 
 #[test]
 fn the_reference_has_every_key() {
     let unknown = toml::from_str::<File>("\"\" = 1").expect_err("an unknown key").to_string();
-    let keys = keys_named_by(&unknown);
-    assert!(keys.len() > 10, "{unknown}");
-    let (_, page) =
-        pages().into_iter().find(|(path, _)| path.ends_with("configuration.md")).expect("the page");
-    for key in keys {
-        assert!(
-            page.lines().any(|line| line.starts_with("| `") && line.contains(&format!("`{key}`"))),
-            "{key}"
-        );
-    }
+    let of_file: BTreeSet<String> = keys_named_by(&unknown).into_iter().collect();
+    let flags = Flags::command();
+    let keys = flags.get_arguments().filter(|flag| of_file.contains(flag.get_id().as_str())).map(|flag| {
+        DocumentedKey { name: flag.get_id().to_string(), comment: flag.get_help().expect("help").to_string() }
+    });
+    let keys: Vec<DocumentedKey> = keys.collect();
+    assert_eq!(keys.len(), of_file.len(), "a key of the file is no flag");
+    assert_generated("docs/reference/configuration.md", "the flags of `tartand`", &key_table("key", &keys));
 }
 
 #[test]

@@ -47,10 +47,11 @@ struct Flags {
     /// The configuration file; its keys are these flags, `_` for `-` [default: /etc/tartan/tartand.toml, if it exists]
     #[arg(long, env = "TARTAN_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The node's name, unique in the cluster [default: the host name]
+    /// The node's name, unique in the cluster [default: the host name in lower case]
     #[arg(long, env = "TARTAN_NODE_NAME")]
     node_name: Option<NodeName>,
-    /// Where the cluster's state is [default: sqlite:///var/lib/tartan/tartan.db]
+    /// Where the cluster's state is: `sqlite:///PATH`, `etcd://HOST[:PORT][,…][/PREFIX]`, `kubernetes` or `gossip`
+    /// (docs/operations/stores.md) [default: `sqlite:///var/lib/tartan/tartan.db`]
     #[arg(long, env = "TARTAN_STORE", value_name = "URL")]
     store: Option<StoreUrl>,
     #[command(flatten)]
@@ -58,66 +59,75 @@ struct Flags {
     /// The kubeconfig for the store `kubernetes` [default: the service account of the agent's pod]
     #[arg(long, env = "TARTAN_KUBECONFIG", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Other nodes of the mesh for the store `gossip`, separated by commas: this node joins theirs. One that has neither peers nor
-    /// a state founds a mesh
+    /// Up to 32 other nodes of the mesh for the store `gossip`, each `HOST[:PORT]`: a list in the file, separated by commas
+    /// as a flag. A node without peers and state founds a mesh (docs/guides/mesh.md) [default: none]
     #[arg(long, env = "TARTAN_PEERS", value_name = "HOST[:PORT][,…]")]
     peers: Option<PeerAddresses>,
-    /// The port of gossip, UDP and TCP [default: 8474]
+    /// The port of gossip, UDP and TCP. Others that have this node in their `peers` name it unless it is the default
+    /// [default: 8474]
     #[arg(long, env = "TARTAN_MESH_PORT", value_name = "PORT")]
     mesh_port: Option<Port>,
     #[command(flatten)]
     machine: MachineFlags,
-    /// The interface to the other nodes: its name, a pattern of names (en[op]*), a range that its address is in, or
-    /// can-reach=ADDRESS [default: that of the default route]
+    /// The uplink to the other nodes: a name, a pattern of names (`en[op]*`), a range that its address is in, or
+    /// `can-reach=ADDRESS` (docs/operations/hosts.md#the-uplink) [default: that of the default route]
     #[arg(long, env = "TARTAN_INTERFACE", value_name = "NAME|PATTERN|CIDR|can-reach=ADDRESS")]
     interface: Option<Interface>,
-    /// The node's address to the other nodes [default: the best one of the interface]
+    /// The node's address on the uplink [default: the best one]
     #[arg(long, env = "TARTAN_ADDRESS")]
     address: Option<IpAddr>,
-    /// The address at which other nodes reach this node if it is behind NAT; one of each family, separated by a comma
+    /// The address at which other nodes reach this node if it is behind NAT. A list may have one of each family, `IPV4,IPV6`
+    /// as a flag (docs/guides/paths.md#nodes-behind-nat) [default: none]
     #[arg(long, env = "TARTAN_PUBLIC_ADDRESS", value_name = "ADDRESS[,ADDRESS]")]
     public_address: Option<PublicAddresses>,
-    /// The node's labels, by which BGPPeers select it; `tartan node label` adds more
+    /// The node's labels, by which BGPPeers select it: `{rack = "r1", zone = "a"}`, or `rack=r1,zone=a` as a flag. `tartan
+    /// node label` sets more, which win [default: none]
     #[arg(long, env = "TARTAN_LABELS", value_name = "KEY=VALUE[,KEY=VALUE]")]
     labels: Option<NodeLabels>,
-    /// The folder for what must survive a reboot: the node's id and its pods' records [default: /var/lib/tartan]
+    /// The folder for what must survive a reboot: the node's id, its pods' records, old settings [default: `/var/lib/tartan`]
     #[arg(long, env = "TARTAN_STATE_DIR", value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// The folder of the agent's socket, tartand.sock [default: /run/tartan]
+    /// The folder of the agent's sockets: `tartand.sock`, and `docker.sock` for Docker unless the store is `kubernetes`
+    /// [default: `/run/tartan`]
     #[arg(long, env = "TARTAN_RUN_DIR", value_name = "DIR")]
     run_dir: Option<PathBuf>,
-    /// The folder for pins of BPF programs, on a BPF file system that is mounted already; it is made if it is missing
-    /// [default: one that the agent mounts in the folder of its socket]
+    /// The folder for pins of BPF programs, on a BPF file system that is mounted already, such as `/sys/fs/bpf/tartan`. The
+    /// agent makes the folder, mounts nothing, and removes only its own pins [default: `bpf` in `run_dir`, where the agent
+    /// mounts a BPF file system]
     #[arg(long, env = "TARTAN_BPF_DIR", value_name = "DIR")]
     bpf_dir: Option<PathBuf>,
-    /// The folder of kernel settings; in a container one that has the host's /proc/sys/net as `net` [default: /proc/sys]
+    /// The folder of kernel settings, which has `net/ipv4` and `net/ipv6` (docs/reference/configuration.md#in-a-container)
+    /// [default: `/proc/sys`]
     #[arg(long, env = "TARTAN_SYSCTL_DIR", value_name = "DIR")]
     sysctl_dir: Option<PathBuf>,
-    /// What is logged: error, warn, info, debug or trace [default: info]
+    /// What is logged to standard error: `error`, `warn`, `info`, `debug` or `trace` [default: `info`]
     #[arg(long, env = "TARTAN_LOG", value_name = "LEVEL")]
     log: Option<String>,
-    /// Where metrics, /healthz and /readyz are served: unix:/PATH, 127.0.0.1:PORT or [::1]:PORT [default: nowhere]
+    /// Where `/metrics`, `/healthz` and `/readyz` are served: `unix:/PATH`, `127.0.0.1:PORT` or `[::1]:PORT` [default:
+    /// nowhere]
     #[arg(long, env = "TARTAN_METRICS_LISTEN", value_name = "PLACE")]
     metrics_listen: Option<Listen>,
-    /// Whether to probe the paths to other nodes, by ICMP echo between the nodes' own overlay addresses [default: true]
+    /// Whether the agent probes the paths to other nodes, by ICMP echo (docs/operations/health.md#probes) [default: `true`]
     #[arg(long, env = "TARTAN_PROBES", value_name = "BOOL", action = clap::ArgAction::Set)]
     probes: Option<bool>,
-    /// The file with the password by which nodes encrypt the traffic between them
-    /// [default: /etc/tartan/secrets/encryption/password]
+    /// The file with the password by which nodes encrypt the traffic between them. The agent reads it again every second
+    /// (docs/guides/encryption.md) [default: `/etc/tartan/secrets/encryption/password`]
     #[arg(long, env = "TARTAN_PASSWORD_FILE", value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// The only cipher of the sleeve: aes-256-gcm, chacha20-poly1305 or secretbox [default: the fastest that both nodes have]
+    /// The only cipher of the sleeve: `aes-256-gcm`, `chacha20-poly1305` or `secretbox`. The nodes at both ends must have one
+    /// in common (docs/guides/paths.md#the-sleeve) [default: the fastest that both nodes have]
     #[arg(long, env = "TARTAN_CIPHER")]
     cipher: Option<Cipher>,
-    /// The UDP port of the sleeve [default: 8473]
+    /// The UDP port at which the agent receives packets of the sleeve and handshakes. It may differ between nodes [default:
+    /// 8473]
     #[arg(long, env = "TARTAN_SLEEVE_PORT", value_name = "PORT")]
     sleeve_port: Option<Port>,
-    /// What guards pods: BPF programs where the kernel has them (since Linux 6.4) and nftables otherwise, or nftables only
-    /// [default: bpf]
+    /// What guards pods. `bpf`: BPF programs where the kernel has them (since Linux 6.4), nftables rules elsewhere.
+    /// `nftables`: always rules. The former names `programs` and `rules` are accepted [default: `bpf`]
     #[arg(long, env = "TARTAN_GUARDS", value_enum, value_name = "BACKEND")]
     guards: Option<Guards>,
-    /// The folder of container runtimes' network configurations, where the agent writes 10-tartan.conflist as soon as it can
-    /// serve pods [default: nowhere]
+    /// The folder of container runtimes' network configurations. The agent writes `10-tartan.conflist` there as soon as it
+    /// can serve pods, which makes a node of Kubernetes ready. It stays when the agent ends [default: nowhere]
     #[arg(long, env = "TARTAN_CNI_CONFIG_DIR", value_name = "DIR")]
     cni_config_dir: Option<PathBuf>,
     #[command(flatten)]

@@ -25,19 +25,19 @@ pub enum StoreUrl {
 /// What etcd is reached by, beside its URL.
 #[derive(Debug, Clone, Default, Args)]
 pub struct EtcdKeys {
-    /// The authorities that signed etcd's certificates, in PEM form; setting it turns on TLS
+    /// The PEM file with the authorities that signed etcd's certificates; setting it turns on TLS [default: none]
     #[arg(long, env = "TARTAN_ETCD_CA", value_name = "FILE")]
     pub etcd_ca: Option<PathBuf>,
-    /// This node's client certificate for etcd
+    /// The PEM file with this node's client certificate for etcd [default: none]
     #[arg(long, env = "TARTAN_ETCD_CERT", value_name = "FILE")]
     pub etcd_cert: Option<PathBuf>,
-    /// The key of the client certificate
+    /// The PEM file with the key of the client certificate [default: none]
     #[arg(long, env = "TARTAN_ETCD_KEY", value_name = "FILE")]
     pub etcd_key: Option<PathBuf>,
-    /// The user in etcd
+    /// The user in etcd [default: none]
     #[arg(long, env = "TARTAN_ETCD_USER", value_name = "NAME")]
     pub etcd_user: Option<String>,
-    /// The file with that user's password
+    /// The file with that user's password [default: none]
     #[arg(long, env = "TARTAN_ETCD_PASSWORD_FILE", value_name = "FILE")]
     pub etcd_password_file: Option<PathBuf>,
 }

@@ -5,11 +5,23 @@ use clap::{Command, CommandFactory};
 use tartan_docs::{blocks, calls, pages};
 
 use crate::args::Cli;
+use crate::kubectl::Kubectl;
 use crate::manifest::{self, Reading};
+
+/// Returns the calls of `tartan` and of `kubectl tartan` in lines of shell.
+fn our_calls(text: &str) -> Vec<Vec<String>> {
+    let is_ours = |words: &Vec<String>| words.get(1).is_some_and(|word| word == "tartan");
+    calls("tartan", text).into_iter().chain(calls("kubectl", text).into_iter().filter(is_ours)).collect()
+}
 
 #[track_caller]
 fn assert_parsed(place: &str, words: &[String]) {
-    let parsed = Cli::command().try_get_matches_from(words);
+    let parsed = match words.split_first() {
+        Some((first, rest)) if first == "kubectl" => {
+            Kubectl::add_flags(Cli::command()).try_get_matches_from(rest)
+        }
+        _ => Cli::command().try_get_matches_from(words),
+    };
     let wrong = parsed
         .err()
         .filter(|error| !matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion));
@@ -24,7 +36,7 @@ fn assert_parsed(place: &str, words: &[String]) {
 fn commands_in_blocks_are_right() {
     let mut count = 0;
     for block in blocks().iter().filter(|block| ["", "sh"].contains(&block.language.as_str())) {
-        for words in calls("tartan", &block.text) {
+        for words in our_calls(&block.text) {
             assert_parsed(&block.place, &words);
             count += 1;
         }
@@ -41,8 +53,13 @@ fn commands_in_sentences_are_right() {
     for (path, text) in pages() {
         // The spans of code are every second part of a text without blocks.
         let blocks = text.split("```").step_by(2).collect::<String>();
-        for span in blocks.split('`').skip(1).step_by(2).filter(|span| span.starts_with("tartan ")) {
-            for words in calls("tartan", span) {
+        for span in blocks
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .filter(|span| span.trim_start_matches("kubectl ").starts_with("tartan "))
+        {
+            for words in our_calls(span) {
                 let known = words.iter().position(is_placeholder).unwrap_or(words.len());
                 let mut words: Vec<String> = words.into_iter().take(known).collect();
                 // A flag whose value was a placeholder.
@@ -62,7 +79,7 @@ fn commands_in_sentences_are_right() {
 fn examples_of_the_help_are_right() {
     fn check(command: &Command) {
         let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        for words in calls("tartan", &help) {
+        for words in our_calls(&help) {
             assert_parsed(command.get_name(), &words);
         }
         command.get_subcommands().for_each(check);

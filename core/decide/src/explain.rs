@@ -30,7 +30,7 @@ const TCP: u8 = 6;
 pub enum Unexplained {
     /// There is no such pod in a network that policies speak of, nor such a node.
     #[error(
-        "this node knows no pod {0}; `tartan endpoints` on its node must list it, and its network needs `policy: true`"
+        "this node knows no pod {0}; check its name and namespace by `tartan endpoints` on its node. Pods of other nodes are known only in networks with `policy: true`; a pod with `hostNetwork` counts as its node"
     )]
     NoPod(PodName),
     /// There is no such node.

@@ -51,7 +51,7 @@ The network's settings are those of a new cluster; later change them by `kubectl
 pub(crate) struct Manifest {
     /// The defaults of the network: flannel; canal, which adds network policy; or calico, with routes by BGP
     /// [default: flannel]
-    #[arg(long, value_parser = preset)]
+    #[arg(long, value_parser = preset_of_cluster)]
     preset: Option<Preset>,
     /// Change a setting; can be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
@@ -92,6 +92,11 @@ impl FromStr for Setting {
     }
 }
 
+/// Reads a preset, and offers only those that Kubernetes can have.
+fn preset_of_cluster(word: &str) -> Result<Preset, String> {
+    preset(word).map_err(|_| "the presets for Kubernetes are flannel, canal and calico".into())
+}
+
 /// Prints the manifest.
 ///
 /// # Errors
@@ -121,8 +126,13 @@ fn values(args: &Manifest) -> Result<Values> {
         set(&mut values, &key, value);
         // Each on its own, so that the message names it.
         if let Err(error) = Values::deserialize(&values) {
-            let known = OWN_KEYS.join(", ");
-            return Err(Usage(format!("--set {key}: {error}; other settings are {known}")).into());
+            let is_unknown = error.to_string().starts_with(&format!("unknown field `{key}`"));
+            let others = if is_unknown {
+                format!("; other settings are {}", OWN_KEYS.join(", "))
+            } else {
+                String::new()
+            };
+            return Err(Usage(format!("--set {key}: {error}{others}")).into());
         }
     }
     let values = Values::deserialize(&values)?;
@@ -288,7 +298,10 @@ mod tests {
     fn wrong_settings_are_named() {
         let refused = |word: &str| manifest_of(&[word]).unwrap_err().to_string();
         assert!(refused("colour=blue").starts_with("--set colour: unknown field `colour`"));
-        assert!(refused("metrics=7").starts_with("--set metrics: "));
+        assert!(refused("colour=blue").ends_with("other settings are image, interface, secrets, metrics"));
+        assert!(
+            refused("metrics=7").starts_with("--set metrics: ") && !refused("metrics=7").contains("other")
+        );
         assert!(refused("image=a b").starts_with("--set image: "));
         assert!(refused("interface=can-reach=router").starts_with("--set interface: "));
         assert!(refused("preset=weave").contains("take canal"));

@@ -142,11 +142,22 @@ impl SocketApi {
         let added = self.metrics.measure("add", || {
             let is_abandoned = Box::new(move || client.is_gone());
             self.pod(|reply| PodRequest::Add { add, netns, is_abandoned, reply })
-        })?;
+        });
+        let added = added.map_err(|failure| self.with_store_error(failure))?;
         if let Some(containers) = podman {
             containers.learn_labels(key);
         }
         Ok(added)
+    }
+
+    /// Adds why the store cannot be reached, if so: the runtime's message about a pod is the first thing that people see.
+    fn with_store_error(&self, failure: Failure) -> Failure {
+        if failure.code != FailureCode::TryAgain {
+            return failure;
+        }
+        let error = |view: &View<'_>| view.cluster.connection().err().map(|error| error.to_string());
+        let Ok(Some(error)) = self.inbox.ask(Needs::NOTHING, RETURN, error) else { return failure };
+        Failure { message: format!("{}; the store: {error}", failure.message), ..failure }
     }
 
     fn pod<T: Serialize>(&self, make: impl FnOnce(Reply<T>) -> PodRequest) -> Result<Answer, Failure> {
@@ -212,15 +223,18 @@ impl SocketApi {
     /// forwarded.
     fn firewall_hint(&self) -> Result<Option<String>, Failure> {
         let has_one = |view: &View<'_>| Ok(!view.kernel.foreign_rules().is_empty());
-        let is_there = self.answer(Needs::NOTHING, has_one)? && self.answer(Needs::READINESS, has_one)?;
+        let is_there = self.answer(Needs::FIREWALL, has_one)? && self.answer(Needs::STATUS, has_one)?;
         Ok(is_there
             .then(|| "a firewall of this node drops some packets of pods; see which: tartan status".into()))
     }
 
-    /// What `tartan peers` shows. Routes of other programs are read again before they are blamed.
+    /// What `tartan peers` shows. If a peer does not answer, a route of another program may be the reason, so these are read.
     fn peers(&self) -> Result<Answer, Failure> {
-        let blames = self.answer(Needs::NOTHING, |view| Ok(!view.kernel.other_routes().peers.is_empty()))?;
-        self.ask(if blames { Needs::STATUS } else { Needs::NOTHING }, |view| Ok(view.peers()))
+        let peers = self.answer(Needs::NOTHING, |view| Ok(view.peers()))?;
+        if peers.iter().all(|peer| peer.reason.is_none()) {
+            return Ok(ok(&peers));
+        }
+        self.ask(Needs::STATUS, |view| Ok(view.peers()))
     }
 
     fn service_at(&self, address: IpAddr, asked: &Explain) -> Result<Option<ServiceTargets>, Failure> {

@@ -24,17 +24,13 @@ impl ForeignRules {
         &self.blocking
     }
 
+    /// Whether the last reading is too old.
+    pub(super) fn is_due(&self, how: Freshness, now: Instant) -> bool {
+        how == Freshness::Now || self.read_at.is_none_or(|at| now.duration_since(at) >= PERIOD)
+    }
+
     /// Reads them, which takes its time where there are many.
-    pub(super) fn refresh(
-        &mut self,
-        kernel: &mut impl NodeKernel,
-        world: &World,
-        how: Freshness,
-        now: Instant,
-    ) {
-        if how == Freshness::Recent && self.read_at.is_some_and(|at| now.duration_since(at) < PERIOD) {
-            return;
-        }
+    pub(super) fn read(&mut self, kernel: &mut impl NodeKernel, world: &World, now: Instant) {
         self.read_at = Some(now);
         let ranges: Vec<Cidr> =
             world.networks().flat_map(|network| &network.pools).map(|pool| pool.cidr()).collect();

@@ -155,15 +155,17 @@ impl<K: NodeKernel> KernelSync<K> {
 
     /// Reads what queries want to know as it is now.
     pub(crate) fn refresh(&mut self, needs: Needs, state: &NodeState, now: Instant) {
-        if needs.kernel {
-            self.view.rows.read_settings(&mut self.kernel);
-            self.view.foreign_rules.refresh(&mut self.kernel, state.world(), needs.foreign_rules, now);
+        if (needs.kernel || needs.firewall) && self.view.foreign_rules.is_due(needs.foreign_rules, now) {
+            self.view.foreign_rules.read(&mut self.kernel, state.world(), now);
             // Those that were found are given as the reason why peers do not answer, so they must not be old.
             if needs.foreign_rules == Freshness::Now || !self.view.other_routes.peers.is_empty() {
                 let rows = &self.view.rows;
                 let is_in_sync = |scope: &Scope| rows.out_of_sync(&RowOwner::Scope(scope.clone())).is_empty();
                 self.view.other_routes = other_routes::find(&mut self.kernel, state.world(), is_in_sync);
             }
+        }
+        if needs.kernel {
+            self.view.rows.read_settings(&mut self.kernel);
             self.view.is_guarded_by_programs = self.kernel.is_guarded_by_programs();
             self.view.filters_bridged_packets = self.kernel.filters_bridged_packets();
         }

@@ -5,6 +5,8 @@
 pub struct Needs {
     /// Settings (a write through another mount of `/proc` is not reported) and rules of others.
     pub(crate) kernel: bool,
+    /// The rules of others alone.
+    pub(crate) firewall: bool,
     /// How new the rules of others have to be.
     pub(crate) foreign_rules: Freshness,
     /// The counters of what was refused.
@@ -28,6 +30,7 @@ impl Needs {
     /// What is known is enough.
     pub const NOTHING: Needs = Needs {
         kernel: false,
+        firewall: false,
         foreign_rules: Freshness::Recent,
         denials: false,
         connections: false,
@@ -37,6 +40,8 @@ impl Needs {
     pub const STATUS: Needs = Needs { kernel: true, foreign_rules: Freshness::Now, ..Needs::NOTHING };
     /// For a program that asks again and again.
     pub const READINESS: Needs = Needs { kernel: true, ..Needs::NOTHING };
+    /// For each of many questions about connections: it reads something only every few seconds.
+    pub const FIREWALL: Needs = Needs { firewall: true, ..Needs::NOTHING };
     /// For counters of refused packets.
     pub const DENIALS: Needs = Needs { denials: true, ..Needs::NOTHING };
     /// For what becomes of living connections. The answer has a copy of all that is known.
@@ -52,6 +57,7 @@ impl Needs {
         let now = self.foreign_rules == Freshness::Now || other.foreign_rules == Freshness::Now;
         Needs {
             kernel: self.kernel || other.kernel,
+            firewall: self.firewall || other.firewall,
             foreign_rules: if now { Freshness::Now } else { Freshness::Recent },
             denials: self.denials || other.denials,
             connections: self.connections || other.connections,

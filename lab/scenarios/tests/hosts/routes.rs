@@ -63,3 +63,20 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     assert!(lab.full_within(PATIENCE).is_some());
     wait_until("all is well", PATIENCE, || told(&lab, "n1", "OtherRouteWins").is_empty());
 }
+
+#[test]
+fn peers_blames_a_rule_as_long_as_it_is_there() {
+    let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1"]);
+    let vpn = "ip link add wg0 type veth peer name wg1; ip link set wg0 up; ip link set wg1 up";
+    sh(
+        &lab,
+        "n1",
+        &format!("{vpn}; ip route add 10.0.0.0/8 dev wg0 table 77; ip rule add lookup 77 priority 0"),
+    );
+    let blames_rule = || lab.ask("n1", &["peers"]).to_string().contains("route or rule");
+    wait_until("the rule explains the loss", PATIENCE, blames_rule);
+    // No rule can come before this one.
+    assert!(told(&lab, "n1", "OtherRouteWins").contains("give it a higher number"));
+    sh(&lab, "n1", "ip rule del lookup 77 priority 0");
+    assert!(!blames_rule());
+}

@@ -1,5 +1,8 @@
 //! Rules of others that drop what is forwarded: told with the words that a person needs, and only as long as they do.
 
+use std::net::IpAddr;
+use std::time::Duration;
+
 use tartan_model::Family;
 use tartan_scenarios::{Lab, wait_until};
 
@@ -41,6 +44,22 @@ const BY_NFT: [&[&str]; 2] = [
     ],
 ];
 
+fn explain_blames_firewall(lab: &Lab, pod: &str, to: IpAddr) -> bool {
+    lab.verb("n1", &["explain", pod, &format!("{to}:80")]).stdout.contains("a firewall of this node")
+}
+
+#[test]
+fn explain_finds_a_firewall_before_anything_else_was_asked() {
+    let lab = Lab::up("t-foreign", &["--nodes", "2", "--pods", "1"]);
+    let pods = pods(&lab, Family::Ipv4);
+    let of = |on: &str| pods.iter().find(|(_, node, _)| node == on).expect("a pod");
+    node(&lab, "n1", "iptables-nft -P FORWARD DROP");
+    // The agent reads the rules of other programs at most every 10 s.
+    wait_until("explain points to it", Duration::from_secs(10) + PATIENCE, || {
+        explain_blames_firewall(&lab, &of("n1").0, of("n2").2)
+    });
+}
+
 fn drops_and_is_told(lab: &Lab, chain: &str) {
     let pods = pods(lab, Family::Ipv4);
     let of = |on: &str| pods.iter().find(|(_, node, _)| node == on).expect("a pod");
@@ -49,9 +68,10 @@ fn drops_and_is_told(lab: &Lab, chain: &str) {
     let told = reasons(lab);
     assert!(told.len() == 1 && told[0].contains(chain) && told[0].contains("10.244.0.0/16"), "{told:?}");
     assert_eq!(lab.verb("n1", &["status"]).stdout.matches("let it pass").count(), 1);
-    let explained = lab.verb("n1", &["explain", &of("n1").0, &format!("{to}:80")]).stdout;
-    assert!(explained.contains("a firewall of this node"), "{explained}");
+    let blames_firewall = || explain_blames_firewall(lab, &of("n1").0, to);
+    assert!(blames_firewall());
     follow(lab, &told[0]);
+    assert!(!blames_firewall(), "after what was advised");
     assert_eq!(reasons(lab), Vec::<String>::new());
     assert!(ask(&from, to, PATIENCE).is_some(), "after what was advised");
 }

@@ -2,6 +2,16 @@
 
 use crate::place::{config_maps, everywhere};
 
+/// Servers that do not list within watches give pages of 500.
+#[test]
+fn more_objects_than_a_page_has_are_all_reported() {
+    everywhere("pages", |place| {
+        (0..520).for_each(|number| place.apply(&format!("p{number}"), "1"));
+        let all = place.watch().synced();
+        assert_eq!(all.iter().filter(|it| it.starts_with('p')).count(), 520);
+    });
+}
+
 #[test]
 fn everything_is_reported_and_then_every_change() {
     everywhere("changes", |place| {

@@ -82,6 +82,7 @@ fn start_again(agents: &Agents, web: IpAddr, what: &str) {
     let again = again.unwrap_or_else(|error| panic!("ADD with {what}: {error:#}")).addresses[0];
     wait_until(&format!("the pod has its network and its rights with {what}"), CATCH_UP, || {
         let [own, friends] = ["again", "friend"].map(|pod| answers(&netns(agents, pod), web));
+        assert!(friends || !own, "the pod has more rights than its labels give it with {what}");
         answers(&netns(agents, "foe"), again) && own == friends
     });
 }

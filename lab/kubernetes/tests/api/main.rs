@@ -11,6 +11,7 @@ mod addresses;
 mod answers;
 mod flannel;
 mod identity;
+mod pods;
 mod policies;
 mod stage;
 mod store;

@@ -1,0 +1,77 @@
+//! Pods that are not simply running: terminating ones, those in the host's network, and those that the API does not report.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use tartan_kubernetes::proxy::{Faults, Refusal};
+use tartan_kubernetes::{Agents, PLAIN, feed, run};
+use tartan_scenarios::{run as run_program, wait_until};
+
+use crate::answers::only_from;
+use crate::stage::{CATCH_UP, RANGES, answers, netns, on_newest, wait_until_full};
+
+#[test]
+fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node() {
+    on_newest("pods", &RANGES, &[], |agents| {
+        let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+        agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
+        agents.add_pod("n2", "foe", &[("app", "foe")]).unwrap();
+        wait_until_full(agents);
+        let node = Path::new(tartan_kernel::netns::DIRECTORY).join(agents.name().netns("n2"));
+        let clients = [netns(agents, "friend"), netns(agents, "foe"), node];
+        let verdicts = || clients.each_ref().map(|client| answers(client, web));
+        assert_eq!(verdicts(), [true; 3]);
+        agents.write(&[only_from("friend")]).unwrap();
+        wait_until("the policy holds", CATCH_UP, || verdicts() == [true, false, false]);
+
+        add_friend_in_hosts_network(agents);
+        // Without a kubelet they stay in `Terminating`.
+        let kubectl = |words: &[&str]| run(&mut agents.control().kubectl(words)).unwrap();
+        kubectl(&["delete", "pod", "web", "friend", "--wait=false"]);
+        let deleted = kubectl(&["get", "pods", "--output=jsonpath={.items[*].metadata.deletionTimestamp}"]);
+        assert_eq!(deleted.split_whitespace().count(), 2, "{deleted}");
+        // An agent that knows later pods has taken in all of this, and has published what follows from it.
+        agents.add_pod("n1", "later", &[]).unwrap();
+        agents.add_pod("n2", "last", &[("app", "friend")]).unwrap();
+        wait_until("the last pod is let in", CATCH_UP, || answers(&netns(agents, "last"), web));
+        assert_eq!(verdicts(), [true, false, false]);
+        let lab = agents.name().to_string();
+        let words = ["--lab", &lab, "--node", "n2", "explain", "default/of-host", "default/web:80"];
+        assert!(run_program("tartan", words).stderr.contains("knows no pod default/of-host"));
+
+        refused_add_names_the_apis_answer(agents);
+    });
+}
+
+/// Writes a pod of `n2` with `hostNetwork`, and its status as a kubelet does: it has the node's address.
+fn add_friend_in_hosts_network(agents: &Agents) {
+    let pod = json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "of-host", "namespace": "default", "labels": {"app": "friend"}},
+        "spec": {
+            "nodeName": "n2",
+            "hostNetwork": true,
+            "automountServiceAccountToken": false,
+            "containers": [{"name": "c", "image": PLAIN}],
+        },
+    });
+    agents.write(&[pod]).unwrap();
+    let words = ["get", "nodestate", "n2", "--output=jsonpath={.spec.node.addresses[0]}"];
+    let address = run(&mut agents.control().kubectl(&words)).unwrap();
+    let (address, _) = address.split_once('/').unwrap();
+    let path = "/api/v1/namespaces/default/pods/of-host/status";
+    let pod = run(&mut agents.control().kubectl(&["get", "--raw", path])).unwrap();
+    let mut pod: Value = serde_json::from_str(&pod).unwrap();
+    pod["status"] = json!({"phase": "Running", "podIP": address, "podIPs": [{"ip": address}]});
+    let replace = ["replace", "--raw", path, "--filename=-"];
+    feed(&mut agents.control().kubectl(&replace), &pod.to_string()).unwrap();
+}
+
+fn refused_add_names_the_apis_answer(agents: &Agents) {
+    let refusal = Some(Refusal { status: 504, retry_after: None });
+    agents.proxy().set(Faults { refusal, ..Faults::default() }).unwrap();
+    agents.proxy().hang_up().unwrap();
+    let error = format!("{:#}", agents.add_pod("n1", "unknown", &[]).unwrap_err());
+    assert!(error.contains("has not reported this Pod") && error.contains("504"), "{error}");
+}

@@ -1,5 +1,7 @@
 //! Tartan in Kubernetes: the manifest, and what the containers in it run beside the agent.
 
+#[cfg(test)]
+mod chart;
 mod first_network;
 mod install_cni;
 mod manifest;

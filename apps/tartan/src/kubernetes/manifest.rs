@@ -28,13 +28,13 @@ pub(super) const OWN_CRDS: [&str; 4] = [
 /// those that Calico installed.
 pub(super) const CALICO_CRDS: &str = include_str!("../../../../deploy/calico-crds.yaml");
 /// The settings that are not in the `spec` of the ClusterNetwork.
-const OWN_KEYS: [&str; 4] = ["image", "interface", "secrets", "metrics"];
+pub(super) const OWN_KEYS: [&str; 4] = ["image", "interface", "secrets", "metrics"];
 /// Let agents read Services. They always may by now, as policies name them, so the setting is taken and has no effect.
-const FORMER_KEY: &str = "services";
+pub(super) const FORMER_KEY: &str = "services";
 /// The Secret with the password for encryption between nodes.
 const PASSWORD_SECRET: &str = "encryption";
 /// The longest name of a Secret. It becomes a part of a volume's name, which has at most 63 characters.
-const MAX_SECRET: usize = 56;
+pub(super) const MAX_SECRET: usize = 56;
 
 /// Arguments of `tartan manifest`.
 #[derive(Debug, Args)]
@@ -45,9 +45,10 @@ Examples:
   tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.1.0
   tartan manifest --set metrics=true --set secrets=[bgp-passwords]
   tartan manifest --calico-crds | kubectl create -f -   # only in clusters where Calico never was
-The keys of --set are `image`, `interface`, `secrets`, `metrics`, and those below `spec` of a ClusterNetwork. Values are
-YAML.
-The network's settings are those of a new cluster; later change them by `kubectl edit clusternetwork default`.")]
+The keys of --set are `image`, `interface`, `secrets`, `metrics`, and those below `spec` of a
+ClusterNetwork. Values are YAML, so a list is written in brackets.
+The network's settings are those of a new cluster; later change them by
+`kubectl edit clusternetwork default`.")]
 pub(crate) struct Manifest {
     /// The defaults of the network: flannel; canal, which adds network policy; or calico, with routes by BGP
     /// [default: flannel]
@@ -123,6 +124,9 @@ fn values(args: &Manifest) -> Result<Values> {
     let preset = args.preset.map(|preset| Setting { key: "preset".into(), value: json!(preset) });
     let settings = args.settings.iter().filter(|setting| setting.key != FORMER_KEY).cloned();
     for Setting { key, value } in preset.into_iter().chain(settings) {
+        if let Some(word) = value.as_str().filter(|_| key == "preset") {
+            preset_of_cluster(word).map_err(|error| Usage(format!("--set preset: {error}")))?;
+        }
         set(&mut values, &key, value);
         // Each on its own, so that the message names it.
         if let Err(error) = Values::deserialize(&values) {
@@ -305,6 +309,7 @@ mod tests {
         assert!(refused("image=a b").starts_with("--set image: "));
         assert!(refused("interface=can-reach=router").starts_with("--set interface: "));
         assert!(refused("preset=weave").contains("take canal"));
+        assert!(refused("preset=kanal").ends_with("are flannel, canal and calico"));
         assert!(refused("pools=[]").starts_with("spec.pools: 0 pools"));
         assert!(refused("secrets=[../x]").contains("is not a name"));
         assert!(refused("secrets=[bgp, bgp]").contains("bgp is there twice"));

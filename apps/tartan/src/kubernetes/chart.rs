@@ -1,0 +1,58 @@
+//! Generates the schema of the Helm chart's values from the definition of a ClusterNetwork. Without it, Helm takes any key: with
+//! `--set preset=canal` it would install a network that enforces no policies.
+
+use std::{env, fs};
+
+use serde_json::{Value, json};
+use tartan_docs::root;
+
+use super::manifest::{FORMER_KEY, MAX_SECRET, OWN_KEYS};
+use super::schemas::schemas;
+
+/// Returns a schema that refuses unknown keys at any depth, without the keywords that only Kubernetes knows.
+fn closed(mut schema: Value) -> Value {
+    let keywords = schema.as_object_mut().unwrap();
+    keywords.retain(|word, _| !word.starts_with("x-") && !["format", "description"].contains(&word.as_str()));
+    if let Some(items) = keywords.get_mut("items") {
+        *items = closed(items.take());
+    }
+    if let Some(Value::Object(properties)) = keywords.get_mut("properties") {
+        properties.values_mut().for_each(|property| *property = closed(property.take()));
+        keywords.insert("additionalProperties".into(), false.into());
+    }
+    schema
+}
+
+fn values_schema() -> Value {
+    let mut network = closed(schemas()["tartan.dev/ClusterNetwork"]["properties"]["spec"].clone());
+    network["properties"]["preset"]["enum"].as_array_mut().unwrap().retain(|preset| preset != "weave");
+    json!({
+        "$comment": "`cargo xtask bless` generates this file.",
+        "type": "object",
+        "additionalProperties": false,
+        "properties": {
+            "image": {"type": "string", "minLength": 1},
+            "interface": {"type": "string"},
+            "secrets": {"type": "array", "uniqueItems": true, "items": {"type": "string", "maxLength": MAX_SECRET}},
+            "metrics": {"type": "boolean"},
+            "network": network,
+            FORMER_KEY: {},
+            // A chart that depends on this one passes these on.
+            "global": {},
+            "enabled": {},
+        },
+    })
+}
+
+#[test]
+fn the_chart_has_the_schema_of_its_values() {
+    let schema = values_schema();
+    assert!(OWN_KEYS.iter().all(|key| schema["properties"].get(key).is_some()));
+    let text = serde_json::to_string_pretty(&schema).unwrap() + "\n";
+    let path = root().join("deploy/chart/values.schema.json");
+    if env::var("INSTA_UPDATE").is_ok_and(|how| how == "always") {
+        fs::write(&path, &text).unwrap();
+    }
+    let is_same = fs::read_to_string(&path).is_ok_and(|file| file == text);
+    assert!(is_same, "deploy/chart/values.schema.json is old: cargo xtask bless");
+}

@@ -2,7 +2,7 @@
 
 use crate::place::{config_maps, everywhere};
 
-/// Servers that do not list within watches give pages of 500.
+/// Kubernetes 1.20 does not list within watches, and gives pages of 500.
 #[test]
 fn more_objects_than_a_page_has_are_all_reported() {
     everywhere("pages", |place| {

@@ -76,14 +76,14 @@ fn explained(agents: &Agents) -> String {
 }
 
 /// Has the runtime delete and add the interface of a pod that the agent knows. Its labels still count.
-fn start_again(agents: &Agents, web: IpAddr, what: &str) {
+fn start_again(agents: &Agents, web: IpAddr, is_allowed: bool, what: &str) {
     agents.end_pod("again").unwrap_or_else(|error| panic!("DEL with {what}: {error:#}"));
     let again = agents.add_pod("n1", "again", &AGAIN);
     let again = again.unwrap_or_else(|error| panic!("ADD with {what}: {error:#}")).addresses[0];
     wait_until(&format!("the pod has its network and its rights with {what}"), CATCH_UP, || {
-        let [own, friends] = ["again", "friend"].map(|pod| answers(&netns(agents, pod), web));
-        assert!(friends || !own, "the pod has more rights than its labels give it with {what}");
-        answers(&netns(agents, "foe"), again) && own == friends
+        let passes = answers(&netns(agents, "again"), web);
+        assert!(is_allowed || !passes, "the pod has more rights than its labels give it with {what}");
+        answers(&netns(agents, "foe"), again) && passes == is_allowed
     });
 }
 
@@ -131,7 +131,7 @@ fn answer_wrongly(agents: &Agents) {
             sleep(Duration::from_millis(100));
         }
         asked.extend(agents.proxy().seen().unwrap());
-        start_again(agents, web, &what);
+        start_again(agents, web, expected[0], &what);
         // Two agents with some forty watches each, which ask once or twice a second.
         assert!(!is_refusal || asked.len() < 1000, "{what}: {} requests", asked.len());
         expected.reverse();

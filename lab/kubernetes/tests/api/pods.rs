@@ -43,7 +43,8 @@ fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node(
     });
 }
 
-/// Writes a pod of `n2` with `hostNetwork`, and its status as a kubelet does: it has the node's address.
+/// Writes a pod of `n2` with `hostNetwork`, and its status. Its address is the one that the node calls pods from, so the node
+/// would be let in if the pod counted.
 fn add_friend_in_hosts_network(agents: &Agents) {
     let pod = json!({
         "apiVersion": "v1",
@@ -57,9 +58,11 @@ fn add_friend_in_hosts_network(agents: &Agents) {
         },
     });
     agents.write(&[pod]).unwrap();
-    let words = ["get", "nodestate", "n2", "--output=jsonpath={.spec.node.addresses[0]}"];
-    let address = run(&mut agents.control().kubectl(&words)).unwrap();
-    let (address, _) = address.split_once('/').unwrap();
+    let nodes =
+        run_program("tartan", ["--lab", &agents.name().to_string(), "--node", "n1", "nodes", "-o", "json"])
+            .json();
+    let node = nodes.as_array().unwrap().iter().find(|node| node["name"] == "n2").unwrap();
+    let address = node["calls_pods_from"][0].as_str().unwrap();
     let path = "/api/v1/namespaces/default/pods/of-host/status";
     let pod = run(&mut agents.control().kubectl(&["get", "--raw", path])).unwrap();
     let mut pod: Value = serde_json::from_str(&pod).unwrap();

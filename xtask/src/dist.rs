@@ -160,6 +160,11 @@ fn fill(root: &Path, programs: &Path, tree: &Path) -> Result<()> {
     }
     // Debian Policy 12.5, and section 4 of the license, want it beside the programs.
     copy(&root.join("LICENSE"), &tree.join("usr/share/doc/tartan/copyright"), 0o644)?;
+    // Help texts name these pages.
+    let pages = run::captured(&mut run::command("find", root, &["README.md", "docs", "-type", "f"]))?;
+    for page in pages.lines() {
+        copy(&root.join(page), &tree.join("usr/share/doc/tartan").join(page), 0o644)?;
+    }
     for (name, program) in LINKS {
         let name = tree.join(name);
         fs::create_dir_all(name.parent().context("a file is in a folder")?)?;

@@ -337,10 +337,10 @@ impl<'de> Deserialize<'de> for Pool {
             /// two bits more than the range; preset `calico`: 26 (IPv6: 122).
             #[serde(default)]
             block_size: Option<u8>,
-            /// The first block that nodes get. Default: the first of the range.
+            /// The first block that nodes get, such as `10.244.8.0/24`. Default: the first of the range.
             #[serde(default)]
             first_block: Option<Cidr>,
-            /// The last block that nodes get. Default: the last of the range.
+            /// The last block that nodes get, written the same way. Default: the last of the range.
             #[serde(default)]
             last_block: Option<Cidr>,
             /// `{node, block}`: blocks that only the node of this name may have; at most 5,000, no block twice. Default:

@@ -31,11 +31,11 @@ pub(super) struct ContainerKeys {
     #[arg(long, env = "TARTAN_DOCKER_SOCKET", value_name = "FILE")]
     pub(super) docker_socket: Option<String>,
     /// podman's socket, where the agent asks for the labels of containers. Empty, or if there is no such socket: the options
-    /// of `--network` are all labels [default: `/run/podman/podman.sock`, with the same exceptions]
+    /// of `--network` are all labels [default: `/run/podman/podman.sock`; none with another `run_dir` or the store `kubernetes`]
     #[arg(long, env = "TARTAN_PODMAN_SOCKET", value_name = "FILE")]
     pub(super) podman_socket: Option<String>,
-    /// Whether the agent serves the names of containers, as `NAME.tartan` by DNS at port 53 of 169.254.1.53 [default: `true`,
-    /// with the same exceptions]
+    /// Whether the agent serves the names of containers, as `NAME.tartan` by DNS at port 53 of 169.254.1.53
+    /// [default: `true`; `false` with another `run_dir` or the store `kubernetes`]
     #[arg(long, env = "TARTAN_NAMES", value_name = "BOOL", action = clap::ArgAction::Set)]
     pub(super) names: Option<bool>,
 }

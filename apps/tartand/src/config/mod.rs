@@ -37,8 +37,9 @@ const MAX_FILE: u64 = 64 << 10;
 
 /// The Tartan node agent.
 ///
-/// It gives the pods of this node their addresses, links and routes, and maintains them. It runs in the foreground
-/// and logs to its standard error.
+/// It gives the pods of this node their addresses, links and routes, and maintains them.
+/// It runs in the foreground and logs to its standard error.
+/// The package has the pages that are named below in /usr/share/doc/tartan.
 ///
 /// Example: tartand --node-name n1 --interface eth1
 #[derive(Debug, Parser)]
@@ -96,7 +97,8 @@ struct Flags {
     /// mounts a BPF file system]
     #[arg(long, env = "TARTAN_BPF_DIR", value_name = "DIR")]
     bpf_dir: Option<PathBuf>,
-    /// The folder of kernel settings, which has `net/ipv4` and `net/ipv6` (docs/reference/configuration.md#in-a-container)
+    /// The folder of kernel settings, which has `net/ipv4` and `net/ipv6`. In a container, mount the host's
+    /// `/proc/sys/net` there as `net` (docs/reference/configuration.md#in-a-container)
     /// [default: `/proc/sys`]
     #[arg(long, env = "TARTAN_SYSCTL_DIR", value_name = "DIR")]
     sysctl_dir: Option<PathBuf>,

@@ -71,7 +71,13 @@ impl World {
             }
             Party::Pod(pod) => {
                 let addresses = self.addresses_of_pod(pod);
-                if addresses.is_empty() { Err(Unexplained::NoPod(pod.clone())) } else { Ok(addresses) }
+                if !addresses.is_empty() {
+                    Ok(addresses)
+                } else if self.networks().all(|network| network.policy) {
+                    Err(Unexplained::NoPod(pod.clone()))
+                } else {
+                    Err(Unexplained::NoLocalPod(pod.clone()))
+                }
             }
         }
     }

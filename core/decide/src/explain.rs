@@ -28,11 +28,16 @@ const TCP: u8 = 6;
 /// Why nothing can be said.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Unexplained {
-    /// There is no such pod in a network that policies speak of, nor such a node.
+    /// There is no such pod.
     #[error(
-        "this node knows no pod {0}; check its name and namespace by `tartan endpoints` on its node. Pods of other nodes are known only in networks with `policy: true`; a pod with `hostNetwork` counts as its node"
+        "the agent knows no pod {0}; check its name and namespace by `tartan endpoints` on its node. For a pod with `hostNetwork` write node:NAME"
     )]
     NoPod(PodName),
+    /// There is no such pod, but it may be on another node in a network without policy.
+    #[error(
+        "this node knows no pod {0}: without `policy: true` it does not know the pods of other nodes. Write its address instead, which `tartan endpoints` shows on its node"
+    )]
+    NoLocalPod(PodName),
     /// There is no such node.
     #[error("there is no node {0}; `tartan nodes` lists them")]
     NoNode(NodeName),

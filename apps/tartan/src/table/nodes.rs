@@ -63,6 +63,9 @@ pub(crate) fn cluster_uninstalled(
         let done = format!("Tartan is removed from {} nodes\n", nodes.len());
         return match pods.values().map(Vec::len).sum::<usize>() {
             0 => done,
+            1 => format!(
+                "{done}1 pod there runs without a network now: delete it as soon as its node has one again\n"
+            ),
             count => format!(
                 "{done}{count} pods there run without a network now: delete them as soon as their nodes have one again\n"
             ),

@@ -255,7 +255,7 @@ fn the_last_word_after_a_node_is_cleaned_is_about_its_pods() {
     let ran = cluster.kubectl_tartan(&["uninstall", "--node", "n2", "--yes"]);
     assert_eq!(ran.code, 0, "{ran:?}");
     let last = ran.stdout.lines().last().unwrap();
-    assert!(last.contains("pods there run without a network now: delete them"), "{ran:?}");
+    assert!(last.contains("without a network now: delete"), "{ran:?}");
     assert!(!cluster.read("asked").contains("delete namespace"));
 }
 

@@ -234,7 +234,7 @@ impl SocketApi {
         if peers.iter().all(|peer| peer.reason.is_none()) {
             return Ok(ok(&peers));
         }
-        self.ask(Needs::STATUS, |view| Ok(view.peers()))
+        self.ask(Needs::ROUTES, |view| Ok(view.peers()))
     }
 
     fn service_at(&self, address: IpAddr, asked: &Explain) -> Result<Option<ServiceTargets>, Failure> {

@@ -155,14 +155,16 @@ impl<K: NodeKernel> KernelSync<K> {
 
     /// Reads what queries want to know as it is now.
     pub(crate) fn refresh(&mut self, needs: Needs, state: &NodeState, now: Instant) {
-        if (needs.kernel || needs.firewall) && self.view.foreign_rules.is_due(needs.foreign_rules, now) {
+        let is_due =
+            (needs.kernel || needs.firewall) && self.view.foreign_rules.is_due(needs.foreign_rules, now);
+        if is_due {
             self.view.foreign_rules.read(&mut self.kernel, state.world(), now);
-            // Those that were found are given as the reason why peers do not answer, so they must not be old.
-            if needs.foreign_rules == Freshness::Now || !self.view.other_routes.peers.is_empty() {
-                let rows = &self.view.rows;
-                let is_in_sync = |scope: &Scope| rows.out_of_sync(&RowOwner::Scope(scope.clone())).is_empty();
-                self.view.other_routes = other_routes::find(&mut self.kernel, state.world(), is_in_sync);
-            }
+        }
+        // Programs that poll learn within seconds that a route is gone: it is given as the reason why peers do not answer.
+        if needs.routes || (is_due && !self.view.other_routes.peers.is_empty()) {
+            let rows = &self.view.rows;
+            let is_in_sync = |scope: &Scope| rows.out_of_sync(&RowOwner::Scope(scope.clone())).is_empty();
+            self.view.other_routes = other_routes::find(&mut self.kernel, state.world(), is_in_sync);
         }
         if needs.kernel {
             self.view.rows.read_settings(&mut self.kernel);

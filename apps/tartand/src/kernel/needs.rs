@@ -7,6 +7,8 @@ pub struct Needs {
     pub(crate) kernel: bool,
     /// The rules of others alone.
     pub(crate) firewall: bool,
+    /// The routes of others that win over ours, as they are now.
+    pub(crate) routes: bool,
     /// How new the rules of others have to be.
     pub(crate) foreign_rules: Freshness,
     /// The counters of what was refused.
@@ -31,17 +33,21 @@ impl Needs {
     pub const NOTHING: Needs = Needs {
         kernel: false,
         firewall: false,
+        routes: false,
         foreign_rules: Freshness::Recent,
         denials: false,
         connections: false,
         memory: false,
     };
     /// For a person who looks at the node.
-    pub const STATUS: Needs = Needs { kernel: true, foreign_rules: Freshness::Now, ..Needs::NOTHING };
+    pub const STATUS: Needs =
+        Needs { kernel: true, routes: true, foreign_rules: Freshness::Now, ..Needs::NOTHING };
     /// For a program that asks again and again.
     pub const READINESS: Needs = Needs { kernel: true, ..Needs::NOTHING };
     /// For each of many questions about connections: it reads something only every few seconds.
     pub const FIREWALL: Needs = Needs { firewall: true, ..Needs::NOTHING };
+    /// For the reason why a peer does not answer.
+    pub const ROUTES: Needs = Needs { routes: true, ..Needs::NOTHING };
     /// For counters of refused packets.
     pub const DENIALS: Needs = Needs { denials: true, ..Needs::NOTHING };
     /// For what becomes of living connections. The answer has a copy of all that is known.
@@ -58,6 +64,7 @@ impl Needs {
         Needs {
             kernel: self.kernel || other.kernel,
             firewall: self.firewall || other.firewall,
+            routes: self.routes || other.routes,
             foreign_rules: if now { Freshness::Now } else { Freshness::Recent },
             denials: self.denials || other.denials,
             connections: self.connections || other.connections,

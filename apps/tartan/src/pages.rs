@@ -24,7 +24,6 @@ pub(crate) fn man_pages(folder: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::env;
     use std::fs;
 
     use clap::builder::PossibleValue;
@@ -106,14 +105,7 @@ mod tests {
              Exit codes: 0 done, 1 failed or the answer is no, 2 wrong usage or input, 3 the agent or the store \
              cannot be reached.\n{verbs}"
         );
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/commands.md");
-        if env::var("INSTA_UPDATE").is_ok_and(|how| how == "always") {
-            fs::write(&path, &text).unwrap();
-        }
-        assert!(
-            fs::read_to_string(&path).is_ok_and(|page| page == text),
-            "docs/reference/commands.md is old: cargo xtask bless"
-        );
+        tartan_docs::assert_generated_file("docs/reference/commands.md", &text);
     }
 
     #[test]

@@ -76,11 +76,17 @@ pub fn assert_generated(path: &str, source: &str, text: &str) {
     let page = fs::read_to_string(root().join(path)).expect("a page");
     let (before, rest) = page.split_once(&begin).expect("the line that begins the generated part");
     let (_, after) = rest.split_once(END).expect("the line that ends the generated part");
-    let current = format!("{before}{begin}\n{text}\n{END}{after}");
+    assert_generated_file(path, &format!("{before}{begin}\n{text}\n{END}{after}"));
+}
+
+/// Checks that a file below the root is this text. Under `cargo xtask bless` it writes the file instead.
+#[track_caller]
+pub fn assert_generated_file(path: &str, text: &str) {
+    let file = root().join(path);
     if env::var("INSTA_UPDATE").is_ok_and(|how| how == "always") {
-        return fs::write(root().join(path), current).expect("a page that can be written");
+        fs::write(&file, text).expect("a file that can be written");
     }
-    assert!(page == current, "{path} is old: cargo xtask bless");
+    assert!(fs::read_to_string(file).is_ok_and(|old| old == text), "{path} is old: cargo xtask bless");
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ mod generated;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub use generated::{DocumentedKey, assert_generated, documented_fields, in_camel_case, key_table};
+pub use generated::{
+    DocumentedKey, assert_generated, assert_generated_file, documented_fields, in_camel_case, key_table,
+};
 
 /// A block of code on a page.
 #[derive(Debug, Clone, PartialEq, Eq)]

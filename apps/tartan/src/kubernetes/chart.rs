@@ -1,10 +1,8 @@
 //! Generates the schema of the Helm chart's values from the definition of a ClusterNetwork. Without it, Helm takes any key: with
 //! `--set preset=canal` it would install a network that enforces no policies.
 
-use std::{env, fs};
-
 use serde_json::{Value, json};
-use tartan_docs::root;
+use tartan_docs::assert_generated_file;
 
 use super::manifest::{FORMER_KEY, MAX_SECRET, OWN_KEYS};
 use super::schemas::schemas;
@@ -49,10 +47,5 @@ fn the_chart_has_the_schema_of_its_values() {
     let schema = values_schema();
     assert!(OWN_KEYS.iter().all(|key| schema["properties"].get(key).is_some()));
     let text = serde_json::to_string_pretty(&schema).unwrap() + "\n";
-    let path = root().join("deploy/chart/values.schema.json");
-    if env::var("INSTA_UPDATE").is_ok_and(|how| how == "always") {
-        fs::write(&path, &text).unwrap();
-    }
-    let is_same = fs::read_to_string(&path).is_ok_and(|file| file == text);
-    assert!(is_same, "deploy/chart/values.schema.json is old: cargo xtask bless");
+    assert_generated_file("deploy/chart/values.schema.json", &text);
 }

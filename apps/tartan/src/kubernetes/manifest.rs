@@ -201,9 +201,7 @@ fn set(values: &mut Value, key: &str, value: Value) {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, fs};
-
-    use tartan_docs::root;
+    use tartan_docs::assert_generated_file;
 
     use super::*;
 
@@ -224,12 +222,7 @@ mod tests {
     #[test]
     fn the_file_for_kubectl_is_what_the_program_prints() {
         let text = manifest_of(&[]).unwrap();
-        let path = root().join("deploy/tartan.yaml");
-        if env::var("INSTA_UPDATE").is_ok_and(|how| how == "always") {
-            fs::write(&path, &text).unwrap();
-        }
-        let is_same = fs::read_to_string(&path).is_ok_and(|file| file == text);
-        assert!(is_same, "deploy/tartan.yaml is old: cargo xtask bless");
+        assert_generated_file("deploy/tartan.yaml", &text);
         let own = text.split("kind: CustomResourceDefinition").next().unwrap();
         assert!(own.lines().count() < 300 && !text.contains("{{"), "{own}");
     }

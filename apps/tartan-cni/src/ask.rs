@@ -1,7 +1,9 @@
 //! Asking the agent, which may be restarting.
 
+use std::ffi::OsStr;
 use std::os::fd::BorrowedFd;
-use std::path::Path;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -66,7 +68,7 @@ pub(crate) fn for_del(socket: &str, del: Del, deadline: Instant) -> Result<Value
     let request = Request::Del(del.clone());
     let mut outcome = ask(socket, &request, None, patience(&request), deadline);
     if is_absent(&outcome)
-        && let Ok(file) = queue.push(&del)
+        && let Some(file) = leave(&queue, &del)
     {
         // An agent that has come meanwhile may have read the queue before.
         outcome = call(socket, &request, None, deadline);
@@ -80,6 +82,32 @@ pub(crate) fn for_del(socket: &str, del: Del, deadline: Instant) -> Result<Value
     }
     reach(Point::PluginAnswered);
     value(outcome)
+}
+
+/// Leaves a DEL for the next agent, unless Tartan was uninstalled while this process waited; gives its file.
+///
+/// `tartan uninstall` removes the plugin and then the queue, and this writes to the queue and then looks for the plugin. So one
+/// of the two removes the file.
+fn leave(queue: &DelQueue, del: &Del) -> Option<PathBuf> {
+    if is_uninstalled() {
+        return None;
+    }
+    let file = queue.push(del).ok();
+    if !is_uninstalled() {
+        return file;
+    }
+    file.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
+    // With DELs of other processes in it, the last of them removes it.
+    let _ = std::fs::remove_dir(queue.folder());
+    None
+}
+
+/// Whether this program's file is gone, and no upgrade has put another in its place. The kernel marks the path of a removed
+/// file (proc_pid_exe(5)).
+fn is_uninstalled() -> bool {
+    let Ok(path) = std::env::current_exe() else { return false };
+    let removed = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    removed.is_some_and(|path| !Path::new(OsStr::from_bytes(path)).exists())
 }
 
 /// Asks for a DEL that an ADD follows at once. It waits for an agent as long as the ADD would, and leaves nothing for the next

@@ -79,7 +79,7 @@ pub(crate) fn run(shared: &Shared, args: &Uninstall) -> Result<ExitCode> {
             return Err(error);
         }
     };
-    // So that no runtime goes on calling the plugin for nothing.
+    // So that no runtime goes on calling the plugin for nothing, and a plugin that still runs leaves no DEL behind.
     files::remove_all(&Files::find(&places).of_runtime(&places), &mut outcome);
     docker::remove_name_server(&places, &mut outcome);
     carry_out(&places, &mut outcome);

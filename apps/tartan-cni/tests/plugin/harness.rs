@@ -67,7 +67,12 @@ impl Call {
     }
 
     pub(crate) fn run(self) -> Ran {
-        run(Command::new(PLUGIN).env_clear().envs(self.variables), &self.input)
+        self.run_from(Path::new(PLUGIN))
+    }
+
+    /// Runs a copy of the plugin.
+    pub(crate) fn run_from(self, plugin: &Path) -> Ran {
+        run(Command::new(plugin).env_clear().envs(self.variables), &self.input)
     }
 }
 

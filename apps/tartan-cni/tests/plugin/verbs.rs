@@ -1,8 +1,11 @@
 //! CHECK, GC, what an ADD may ask for, and an agent that is away.
 
+use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
+use std::process::Command;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -10,7 +13,7 @@ use tartan_api::cni::Del;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 use tartan_rpc::DelQueue;
 
-use crate::harness::{Agent, Call, Netns, added, conf};
+use crate::harness::{Agent, Call, Netns, PLUGIN, Ran, added, conf};
 
 fn result(netns: &Netns) -> Value {
     json!({
@@ -299,6 +302,42 @@ fn a_del_without_an_agent_is_left_for_the_next_one() {
     let left = DelQueue::beside(&socket).list();
     let [(_, del)] = left.as_slice() else { panic!("{left:?}") };
     assert_eq!(del.key.to_string(), "c0ffee/eth0");
+}
+
+/// Runs a DEL by an installed plugin, while the agent is about to end. `meanwhile` gets the plugin's file at each question.
+fn del_while(meanwhile: impl Fn(&Path) + Send + Sync + 'static) -> (Ran, Agent) {
+    let folder = tempfile::tempdir().unwrap();
+    let plugin = folder.path().join("tartan-cni");
+    install(&plugin);
+    let file = plugin.clone();
+    let agent = Agent::choosing(move |_| {
+        meanwhile(&file);
+        Answer::Error(Failure { code: FailureCode::Stopping, message: "stopping".into() })
+    });
+    (Call::new("DEL", &agent.conf("1.1.0")).run_from(&plugin), agent)
+}
+
+/// Puts a new file of the plugin there. Another process writes it: a child of this one could inherit it open for writing, and
+/// then nobody may execute it (execve(2), ETXTBSY).
+fn install(plugin: &Path) {
+    let new = plugin.with_extension("new");
+    assert!(Command::new("cp").arg(PLUGIN).arg(&new).status().unwrap().success());
+    fs::rename(new, plugin).unwrap();
+}
+
+/// In Kubernetes the socket's folder outlives an uninstall, as it is a mount point.
+#[test]
+fn a_del_that_outlives_an_uninstall_leaves_nothing() {
+    let (ran, agent) = del_while(|plugin| drop(fs::remove_file(plugin)));
+    assert!(!DelQueue::beside(&agent.socket()).folder().exists());
+    assert_eq!(ran.error().0, 11);
+}
+
+#[test]
+fn a_del_that_outlives_an_upgrade_is_left_for_the_next_agent() {
+    let once = Once::new();
+    let (ran, agent) = del_while(move |plugin| once.call_once(|| install(plugin)));
+    assert_eq!((ran.code, DelQueue::beside(&agent.socket()).list().len()), (0, 1));
 }
 
 /// podman and nerdctl start a container again under its id.

@@ -26,8 +26,6 @@ pub(crate) use setup::{Init, Join, SetupPlaces};
 pub(crate) const CONFIG: &str = "/etc/tartan/tartand.toml";
 /// The environment variable that names the agent's socket.
 const SOCKET_VARIABLE: &str = "TARTAN_SOCKET";
-/// Where the files of labs are.
-const LABS: &str = "/run/tartan-lab";
 
 /// See and change the container network of this node and its cluster.
 #[derive(Debug, Parser)]
@@ -515,7 +513,7 @@ fn named_socket() -> Option<PathBuf> {
 
 fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
     let part = |text: &str| text.parse::<NetworkName>().map_err(|error| Usage(error.to_string()));
-    Ok([LABS, part(lab)?.as_str(), part(node)?.as_str(), "tartand.sock"].iter().collect())
+    Ok([tartan_rpc::LABS, part(lab)?.as_str(), part(node)?.as_str(), "tartand.sock"].iter().collect())
 }
 
 /// Reads an address as the prefix that holds nothing else.

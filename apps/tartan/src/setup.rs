@@ -44,6 +44,8 @@ const MESH_PORT: u16 = 8474;
 /// The store that is the machines themselves, and how a join names some of them.
 const GOSSIP: &str = "gossip";
 const MACHINES: &str = "gossip://";
+/// The last of the next steps, also after a join.
+const JOIN: &str = "tartan join";
 
 /// What a setup did, and what is left to do.
 #[derive(Debug, Default, Serialize)]
@@ -363,7 +365,7 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
     }
     done.next.push("tartan status".into());
     if status.store.kind != "sqlite" {
-        done.next.push("tartan join".into());
+        done.next.push(JOIN.into());
     }
     match shared.output {
         Output::Json => print(&json(&done)?),
@@ -377,7 +379,9 @@ fn text(done: &Done) -> String {
     let state = if done.are_networks_new { "was created" } else { "exists" };
     let networks = done.networks.iter().map(|name| format!("network {name} {state}\n"));
     let warnings = done.warnings.iter().map(|warning| format!("warning: {warning}\n"));
-    let next = done.next.iter().map(|command| format!("  {command}\n"));
+    let remark =
+        |command: &str| if command == JOIN { "    # prints the command for the next machine" } else { "" };
+    let next = done.next.iter().map(|command| format!("  {command}{}\n", remark(command)));
     written.chain(networks).chain(warnings).chain(["next:\n".into()]).chain(next).collect()
 }
 

@@ -1,17 +1,19 @@
 //! What can go wrong between the agent and those who ask it.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use tartan_api::rpc::MAX_MESSAGE;
 use thiserror::Error;
 
+use crate::LABS;
+
 /// Why the socket cannot be served or a call got no answer.
 #[derive(Debug, Error)]
 pub enum RpcError {
     /// Nobody takes the connection.
-    #[error("cannot reach the agent at {}: {}; {}", path.display(), reason.desc(), advice(*reason))]
+    #[error("cannot reach the agent at {}: {}; {}", path.display(), reason.desc(), advice(path, *reason))]
     Unreachable {
         /// The socket.
         path: PathBuf,
@@ -20,8 +22,8 @@ pub enum RpcError {
     },
     /// The agent took the connection and gave no answer in time.
     #[error(
-        "the agent at {} gave no answer within {seconds} s; look at its log with `journalctl -u tartand`",
-        path.display()
+        "the agent at {} gave no answer within {seconds} s; look at its log with `{}`",
+        path.display(), show_log(path)
     )]
     Timeout {
         /// The socket.
@@ -31,8 +33,8 @@ pub enum RpcError {
     },
     /// The connection ended before the answer did.
     #[error(
-        "the agent at {} ended the connection before its answer ({}); look at its log with `journalctl -u tartand`",
-        path.display(), reason.desc()
+        "the agent at {} ended the connection before its answer ({}); look at its log with `{}`",
+        path.display(), reason.desc(), show_log(path)
     )]
     Broken {
         /// The socket.
@@ -102,10 +104,29 @@ pub enum RpcError {
     },
 }
 
-fn advice(reason: Errno) -> &'static str {
-    match reason {
-        Errno::EACCES | Errno::EPERM => "only root may ask it: try again with sudo",
-        Errno::EAGAIN => "it is too busy to take a connection: try again in a moment",
-        _ => "is tartand running? start it with `systemctl start tartand` or name its socket with --socket",
+fn advice(socket: &Path, reason: Errno) -> String {
+    match (reason, lab_of(socket)) {
+        (Errno::EACCES | Errno::EPERM, _) => "only root may ask it: try again with sudo".into(),
+        (Errno::EAGAIN, _) => "it is too busy to take a connection: try again in a moment".into(),
+        (_, Some(lab)) => {
+            format!("see the lab's nodes, and whether their agents run: tartan lab status --name {lab}")
+        }
+        (_, None) => {
+            "is tartand running? start it with `systemctl start tartand` or name its socket with --socket"
+                .into()
+        }
     }
+}
+
+/// The command that shows the log of the agent with this socket.
+fn show_log(socket: &Path) -> String {
+    match lab_of(socket) {
+        Some(_) => format!("tail {}", socket.with_file_name("tartand.log").display()),
+        None => "journalctl -u tartand".into(),
+    }
+}
+
+/// The lab that a socket is in, if any. No systemd runs its agents.
+fn lab_of(socket: &Path) -> Option<&str> {
+    socket.strip_prefix(LABS).ok()?.iter().next()?.to_str()
 }

@@ -17,3 +17,6 @@ pub use client::call;
 pub use del_queue::DelQueue;
 pub use error::RpcError;
 pub use server::{Client, DRAIN, Handler, MAX_CONNECTIONS, REQUEST_TIMEOUT, Server, Serving, SocketName};
+
+/// Where the agents of labs have their sockets and logs, in `LAB/NODE`.
+pub const LABS: &str = "/run/tartan-lab";

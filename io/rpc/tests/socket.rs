@@ -172,6 +172,15 @@ fn a_missing_socket_is_explained() {
 }
 
 #[test]
+fn errors_about_an_agent_of_a_lab_do_not_lead_to_systemd() {
+    let path = Path::new(tartan_rpc::LABS).join("t-none/n2/tartand.sock");
+    let missing = call(&path, &Request::Status, None, SOON).unwrap_err().to_string();
+    assert!(missing.ends_with(": tartan lab status --name t-none"), "{missing}");
+    let silent = RpcError::Timeout { path, seconds: 1 }.to_string();
+    assert!(silent.ends_with("`tail /run/tartan-lab/t-none/n2/tartand.log`"), "{silent}");
+}
+
+#[test]
 fn the_socket_has_mode_0600_and_its_folder_0755() {
     let (_folder, path, _serving) = served();
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;

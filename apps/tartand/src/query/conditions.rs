@@ -279,7 +279,9 @@ impl View<'_> {
     /// Why a node does not answer, if packets to its pods go another way.
     pub(super) fn other_route(&self, node: &NodeId) -> Option<&'static str> {
         let wins = self.kernel.other_routes().peers.contains(node);
-        wins.then_some("another program's route or rule on this node leads its pods' packets elsewhere; see which: tartan status")
+        wins.then_some(
+            "another program's route or rule on this node leads its pods' packets elsewhere; a warning in `tartan status` names it",
+        )
     }
 
     /// What a person should know of peers that are not reached.

@@ -236,7 +236,7 @@ fn bundle(shared: &Shared, file: &Path, config: PathBuf, log: Option<PathBuf>) -
     let place = match (&shared.lab, &shared.node, socket.parent()) {
         (Some(lab), Some(node), Some(folder)) => Place {
             config: folder.join("tartand.toml"),
-            log: log.or_else(|| Some(folder.join("tartand.log"))),
+            log: log.or_else(|| Some(folder.join(tartan_rpc::LAB_LOG))),
             netns: Some(format!("/run/netns/tartan-{lab}_{node}").into()),
             agent,
         },

@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use tartan_api::rpc::MAX_MESSAGE;
 use thiserror::Error;
 
-use crate::LABS;
+use crate::{LAB_LOG, LABS};
 
 /// Why the socket cannot be served or a call got no answer.
 #[derive(Debug, Error)]
@@ -121,7 +121,7 @@ fn advice(socket: &Path, reason: Errno) -> String {
 /// The command that shows the log of the agent with this socket.
 fn show_log(socket: &Path) -> String {
     match lab_of(socket) {
-        Some(_) => format!("tail {}", socket.with_file_name("tartand.log").display()),
+        Some(_) => format!("tail {}", socket.with_file_name(LAB_LOG).display()),
         None => "journalctl -u tartand".into(),
     }
 }

@@ -20,3 +20,5 @@ pub use server::{Client, DRAIN, Handler, MAX_CONNECTIONS, REQUEST_TIMEOUT, Serve
 
 /// Where the agents of labs have their sockets and logs, in `LAB/NODE`.
 pub const LABS: &str = "/run/tartan-lab";
+/// The log of a lab's agent, beside its socket.
+pub const LAB_LOG: &str = "tartand.log";

@@ -9,7 +9,7 @@ use tartan_model::{NodeName, PodName};
 use thiserror::Error;
 
 /// Where the files of all labs are.
-pub const DIRECTORY: &str = "/run/tartan-lab";
+pub const DIRECTORY: &str = tartan_rpc::LABS;
 /// Longest name of a lab or of a node in one, in bytes: the path of an agent's socket must fit 107 (unix(7)).
 pub const MAX_LABEL: usize = 32;
 /// Begins the name of every namespace of every lab.
@@ -140,7 +140,7 @@ impl NodeFiles {
 
     /// What the agent says.
     pub fn log(&self) -> PathBuf {
-        self.0.join("tartand.log")
+        self.0.join(tartan_rpc::LAB_LOG)
     }
 
     /// The agent's process id.

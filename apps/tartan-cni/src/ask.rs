@@ -1,6 +1,7 @@
 //! Asking the agent, which may be restarting.
 
 use std::ffi::OsStr;
+use std::io;
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -67,39 +68,45 @@ pub(crate) fn for_del(socket: &str, del: Del, deadline: Instant) -> Result<Value
     let queue = DelQueue::beside(Path::new(socket));
     let request = Request::Del(del.clone());
     let mut outcome = ask(socket, &request, None, patience(&request), deadline);
-    if is_absent(&outcome)
-        && let Some(file) = leave(&queue, &del)
-    {
-        // An agent that has come meanwhile may have read the queue before.
-        outcome = call(socket, &request, None, deadline);
-        if is_absent(&outcome) {
-            return Ok(Value::Null);
-        }
-        // Its answer counts; it may have taken the file already. Without one the DEL may not be done, and podman asks only once.
-        if outcome.is_ok() {
-            let _ = std::fs::remove_file(file);
+    if is_absent(&outcome) {
+        match leave(&queue, &del, is_uninstalled) {
+            // The interface went with the rest.
+            Ok(None) => return Ok(Value::Null),
+            Ok(Some(file)) => {
+                // An agent that has come meanwhile may have read the queue before.
+                outcome = call(socket, &request, None, deadline);
+                if is_absent(&outcome) {
+                    return Ok(Value::Null);
+                }
+                // Its answer counts; it may have taken the file already. Without one the DEL may not be done, and podman asks
+                // only once.
+                if outcome.is_ok() {
+                    let _ = std::fs::remove_file(file);
+                }
+            }
+            Err(_) => {}
         }
     }
     reach(Point::PluginAnswered);
     value(outcome)
 }
 
-/// Leaves a DEL for the next agent, unless Tartan was uninstalled while this process waited; gives its file.
+/// Leaves a DEL for the next agent, and gives its file; None if Tartan was uninstalled while this process waited.
 ///
 /// `tartan uninstall` removes the plugin and then the queue, and this writes to the queue and then looks for the plugin. So one
-/// of the two removes the file.
-fn leave(queue: &DelQueue, del: &Del) -> Option<PathBuf> {
+/// of the two removes the file. The Debian package's plugin stays, but there the socket's folder goes, which ends the queue.
+fn leave(queue: &DelQueue, del: &Del, is_uninstalled: impl Fn() -> bool) -> io::Result<Option<PathBuf>> {
     if is_uninstalled() {
-        return None;
+        return Ok(None);
     }
-    let file = queue.push(del).ok();
+    let file = queue.push(del);
     if !is_uninstalled() {
-        return file;
+        return file.map(Some);
     }
-    file.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
+    let _ = file.and_then(std::fs::remove_file);
     // With DELs of other processes in it, the last of them removes it.
     let _ = std::fs::remove_dir(queue.folder());
-    None
+    Ok(None)
 }
 
 /// Whether this program's file is gone, and no upgrade has put another in its place. The kernel marks the path of a removed
@@ -186,5 +193,20 @@ fn value(outcome: Result<Answer, RpcError>) -> Result<Value, Failure> {
     match outcome? {
         Answer::Ok(value) => Ok(value),
         Answer::Error(failure) => Err(failure.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_del_is_taken_back_if_the_plugin_goes_while_it_is_written() {
+        let folder = tempfile::tempdir().unwrap();
+        let queue = DelQueue::beside(&folder.path().join("tartand.sock"));
+        let key =
+            serde_json::from_value(serde_json::json!({"container": "c1", "interface": "eth0"})).unwrap();
+        assert_eq!(leave(&queue, &Del { key }, || !queue.list().is_empty()).unwrap(), None);
+        assert!(!queue.folder().exists());
     }
 }

@@ -330,7 +330,7 @@ fn install(plugin: &Path) {
 fn a_del_that_outlives_an_uninstall_leaves_nothing() {
     let (ran, agent) = del_while(|plugin| drop(fs::remove_file(plugin)));
     assert!(!DelQueue::beside(&agent.socket()).folder().exists());
-    assert_eq!(ran.error().0, 11);
+    assert_eq!((ran.code, ran.stdout.as_str()), (0, ""));
 }
 
 #[test]

@@ -180,10 +180,11 @@ fn wait(late: &str, is_so: impl Fn() -> Result<bool, Failure>) -> Result<(), Fai
     Ok(())
 }
 
-/// The answer of `tartan uninstall -o json` in a log, which has its messages, too.
+/// The answer of `tartan uninstall -o json` in a log, which has its messages, too. The runtime copies standard output and
+/// standard error each at its own pace, so their lines come in any order. Messages begin with a word or a number.
 fn answer(log: &str) -> Result<Uninstalled> {
-    let messages: usize = log.lines().take_while(|line| *line != "{").map(|line| line.len() + 1).sum();
-    Ok(serde_json::from_str(log.get(messages..).unwrap_or_default())?)
+    let is_json = |line: &&str| line.trim_start().starts_with(['{', '}', ']', '"']);
+    Ok(serde_json::from_str(&log.lines().filter(is_json).collect::<String>())?)
 }
 
 /// A pod that cleans a node, with the rights and mounts of the agents.
@@ -227,16 +228,21 @@ fn cleaner(agents: &Value, node: &str, name: &str) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use tartan_api::verb::Setting;
+
     use super::*;
 
     #[test]
-    fn the_answer_is_found_behind_messages() {
-        let outcome = Uninstalled { removed: vec!["x".into()], ..Uninstalled::default() };
-        let log = format!(
-            "This is what will be done:\n  1 {{}}\n{}\n",
-            serde_json::to_string_pretty(&outcome).unwrap()
-        );
-        assert_eq!(answer(&log).unwrap(), outcome);
+    fn the_answer_is_found_wherever_messages_are() {
+        let setting = Setting { key: "k".into(), now: "1".into(), then: "0".into() };
+        let outcome =
+            Uninstalled { removed: vec!["x".into()], restored: vec![setting], ..Uninstalled::default() };
+        let json = json(&outcome).unwrap();
+        for place in 0..=json.lines().count() {
+            let mut log: Vec<&str> = json.lines().collect();
+            log.insert(place, "This is what will be done:\n  1 {}");
+            assert_eq!(answer(&log.join("\n")).unwrap(), outcome);
+        }
         assert!(answer("error: no\n").is_err());
     }
 

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
@@ -22,6 +22,8 @@ const PLUGIN: &str = "tartan-cni";
 const PACKAGED: &str = "/usr/lib/cni/tartan-cni";
 /// The longest file of the runtime's configuration that is looked at.
 const MAX_CONFIG: u64 = 1 << 20;
+/// How often a folder is emptied that others write to.
+const TRIES: usize = 10;
 /// What the agent keeps in its state folder, beside databases.
 const STATE: [&str; 18] = [
     "node.json",
@@ -186,13 +188,24 @@ fn calls_us(path: &Path) -> bool {
 pub(crate) fn remove_all(paths: &[PathBuf], outcome: &mut Uninstalled) {
     for path in paths {
         let is_folder = path.symlink_metadata().is_ok_and(|file| file.is_dir());
-        let gone = if is_folder { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+        let gone = if is_folder { remove_tree(path) } else { fs::remove_file(path) };
         match gone {
             Ok(()) => outcome.removed.push(format!("file {}", path.display())),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => outcome.failed.push(format!("file {}: {error}", path.display())),
         }
     }
+}
+
+/// Removes a folder with all in it. Plugins that still run may write to that of the DELs meanwhile, each of them once.
+fn remove_tree(path: &Path) -> io::Result<()> {
+    for _ in 1..TRIES {
+        match fs::remove_dir_all(path) {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
+            gone => return gone,
+        }
+    }
+    fs::remove_dir_all(path)
 }
 
 /// Removes our folders if nothing is left in them.

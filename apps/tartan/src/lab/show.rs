@@ -161,7 +161,11 @@ fn tables(status: &LabStatus) -> String {
     let faults = status.faults.iter().map(|fault| vec![fault.to_string()]);
     let faults = match status.faults.as_slice() {
         [] => String::new(),
-        _ => format!("\n\n{}", table(&["FAULT"], faults)),
+        _ => format!(
+            "\n\n{}\n\nheal all faults: tartan lab fault clear --name {}",
+            table(&["FAULT"], faults),
+            status.name
+        ),
     };
     let routers = status
         .routers

@@ -367,7 +367,8 @@ Examples:
   tartan uninstall --dry-run   # what would be done
   tartan uninstall             # asks before it does it
   tartan uninstall --yes
-A running agent leaves the cluster and exits; a dead one need not be started again. The agent's configuration, programs
+  kubectl tartan uninstall     # in Kubernetes: from ALL nodes, unless --node names one
+A running agent leaves the cluster and exits; a dead one need not be started again. The agent's configuration, programs \
 and systemd unit are kept: they belong to the package, or to you.")]
 pub(crate) struct Uninstall {
     /// Only say what would be done

@@ -51,10 +51,11 @@ impl Kubectl {
     }
 }
 
-/// Whether all containers of a deleted pod have ended. Its phase does not say so, and the kubelet removes it seconds later.
+/// Whether all containers of a deleted pod have ended. Its phase does not say so, and the kubelet may take minutes to remove
+/// it. A container that the kubelet has removed before it reported its end is `waiting`, not `terminated`.
 fn has_ended(pod: &Value) -> bool {
     let containers = pod.pointer("/status/containerStatuses").and_then(Value::as_array);
-    let is_over = |container: &Value| container.pointer("/state/terminated").is_some();
+    let is_over = |container: &Value| container.pointer("/state/running").is_none();
     let is_deleted = text(pod, "/metadata/deletionTimestamp").is_some();
     is_deleted && containers.is_some_and(|containers| containers.iter().all(is_over))
 }
@@ -99,6 +100,7 @@ mod tests {
         };
         let deleted = Some("2026-01-01T00:00:00Z");
         assert!(pod(deleted, &["terminated", "terminated"]));
+        assert!(pod(deleted, &["terminated", "waiting"]));
         assert!(!pod(deleted, &["terminated", "running"]));
         assert!(!pod(None, &["terminated"]), "it is about to start again");
         assert!(!has_ended(&json!({"metadata": {"deletionTimestamp": deleted}})));

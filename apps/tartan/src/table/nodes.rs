@@ -60,14 +60,15 @@ pub(crate) fn cluster_uninstalled(
         .map(|(node, outcome)| format!("{node}\n{}", some_of("failed", &outcome.failed)))
         .collect();
     if failed.is_empty() {
-        let done = format!("Tartan is removed from {} nodes\n", nodes.len());
+        let plural = if nodes.len() == 1 { "" } else { "s" };
+        let done = format!("Tartan is removed from {} node{plural}\n", nodes.len());
         return match pods.values().map(Vec::len).sum::<usize>() {
             0 => done,
             1 => format!(
-                "{done}1 pod there runs without a network now: delete it as soon as its node has one again\n"
+                "{done}1 pod was there; if it still runs, it is without a network now: delete it as soon as its node has one again\n"
             ),
             count => format!(
-                "{done}{count} pods there run without a network now: delete them as soon as their nodes have one again\n"
+                "{done}{count} pods were there; those that still run are without a network now: delete them as soon as their nodes have one again\n"
             ),
         };
     }

@@ -30,9 +30,13 @@ fn install() {
     let mut install = Command::new(env!("CARGO"));
     install.args(["install", "--git", &repository, "tartan", "tartand", "tartan-cni"]);
     install.arg("--root").arg(folder.path()).current_dir(folder.path());
-    // What is compiled stays in `target/install` for the next run.
-    install.env("CARGO_TARGET_DIR", programs().with_file_name("install"));
-    succeed(&mut install);
+    // Dependencies stay compiled for the next run. Our own crates must not: each commit has a checkout of its own, and cargo
+    // would judge them by the unchanged files of the last one.
+    let target = programs().with_file_name("install");
+    let mut clean = Command::new(env!("CARGO"));
+    clean.args(["clean", "--workspace", "--release"]).current_dir(root());
+    succeed(clean.env("CARGO_TARGET_DIR", &target));
+    succeed(install.env("CARGO_TARGET_DIR", &target));
     run_a_lab("`cargo install --git`, outside the checkout", folder.path(), "bin");
 }
 

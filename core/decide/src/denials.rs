@@ -1,5 +1,7 @@
 //! What policies refused of late: counted by who, whom and what for. Which policy it was is looked up when somebody asks.
 
+mod packets;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,11 +12,11 @@ use tartan_api::explain::{ProtocolNumber, RuleName};
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
 use tartan_host::Denial;
 use tartan_model::{Direction, IfName, NodeName, PodName, Verdict};
-use tartan_policy::explain::{Flow, USUAL_CLIENT_PORT};
 use tartan_policy::form::Action;
 
 use crate::holder::Holder;
 use crate::{RefusedCall, World};
+use packets::{Connection, Packets, Role};
 
 /// How many are kept: who looks closer needs the counters, not more rows.
 pub const MOST_DENIALS: usize = 4096;
@@ -22,8 +24,6 @@ pub const MOST_DENIALS: usize = 4096;
 pub const MOST_DENIALS_OF_ONE: usize = 512;
 /// Proxies ask about connections of this protocol.
 const TCP: u8 = 6;
-/// The first port that Linux gives to clients (`ip_local_port_range`).
-const FIRST_OF_CLIENTS: u16 = 32_768;
 
 /// Packets that policies refused, those of a kind counted together. The oldest are forgotten first.
 #[derive(Debug, Clone, Default)]
@@ -35,21 +35,12 @@ pub struct Denials {
     next: u64,
 }
 
-/// Packets that are told from others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Packets {
-    direction: Direction,
-    source: IpAddr,
-    destination: IpAddr,
-    protocol: u8,
-    port: Option<u16>,
-    icmp_type: Option<u8>,
-}
-
 #[derive(Debug, Clone, Copy)]
 struct Tally {
     /// The port that the last one came from.
     source_port: Option<u16>,
+    /// The role in which policies refused their sender at the time. It is kept: later policies may refuse only the other one.
+    role: Option<Role>,
     age: u64,
     sums: Sums,
 }
@@ -63,20 +54,9 @@ struct Sums {
     last: Duration,
 }
 
-/// A connection that packets are a part of.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Connection {
-    direction: Direction,
-    client: IpAddr,
-    server: IpAddr,
-    protocol: u8,
-    port: Option<u16>,
-    icmp_type: Option<u8>,
-}
-
 impl Denials {
     /// Counts a packet that was refused now, by the caller's clock.
-    pub fn note(&mut self, denial: &Denial, now: Duration) {
+    pub fn note(&mut self, world: &World, denial: &Denial, now: Duration) {
         let packets = Packets::of(denial);
         let before = self.take(&packets);
         if before.is_none() {
@@ -89,8 +69,11 @@ impl Denials {
             first: before.sums.first,
             last: now,
         });
+        let source_port = denial.source_port;
+        let kept = before.and_then(|before| before.role_for(source_port));
+        let role = kept.or_else(|| world.refused_role(&packets, source_port));
         self.next += 1;
-        self.tallies.insert(packets, Tally { source_port: denial.source_port, age: self.next, sums });
+        self.tallies.insert(packets, Tally { source_port, role, age: self.next, sums });
         self.by_age.insert(self.next, packets);
         *self.by_source.entry(denial.source).or_default() += 1;
     }
@@ -129,43 +112,10 @@ impl Denials {
     }
 }
 
-impl Packets {
-    fn of(denial: &Denial) -> Packets {
-        Packets {
-            direction: denial.direction,
-            source: denial.source,
-            destination: denial.destination,
-            protocol: denial.protocol,
-            port: denial.destination_port,
-            icmp_type: denial.icmp_type,
-        }
-    }
-
-    /// The connections that they may be a part of with the client's port, the likelier first: packets that open one go to the
-    /// server, and of one that was cut some are answers.
-    fn connections(&self, source_port: Option<u16>) -> [(Connection, Option<u16>); 2] {
-        let Packets { direction, source, destination, protocol, port, icmp_type } = *self;
-        let opens = Connection { direction, client: source, server: destination, protocol, port, icmp_type };
-        let asked = icmp_type.map(|kind| match (protocol, kind) {
-            (1, 0) => 8,
-            (58, 129) => 128,
-            (_, kind) => kind,
-        });
-        let answers =
-            Connection { client: destination, server: source, port: source_port, icmp_type: asked, ..opens };
-        let to_client =
-            source_port.zip(port).is_some_and(|(from, to)| from < FIRST_OF_CLIENTS && to >= FIRST_OF_CLIENTS);
-        let (opens, answers) = ((opens, source_port), (answers, port));
-        if to_client || asked != icmp_type { [answers, opens] } else { [opens, answers] }
-    }
-}
-
-impl Connection {
-    fn flow(&self, client_port: Option<u16>) -> Flow {
-        let Connection { client, server, protocol, port, icmp_type, .. } = *self;
-        // Nobody has noted the message's code.
-        let port = icmp_type.map(|kind| u16::from(kind) << 8).or(port).unwrap_or_default();
-        Flow { client, server, protocol, port, client_port: client_port.unwrap_or(USUAL_CLIENT_PORT) }
+impl Tally {
+    /// The role that also holds for a packet from this port: clients change their ports, and a server does not.
+    fn role_for(&self, source_port: Option<u16>) -> Option<Role> {
+        self.role.filter(|role| *role == Role::Client || self.source_port == source_port)
     }
 }
 
@@ -197,7 +147,7 @@ impl World {
         }
         let mut found: BTreeMap<Connection, (Option<(RuleName, bool)>, Sums)> = BTreeMap::new();
         for (packets, tally) in &denials.tallies {
-            let (connection, policy) = self.refused(packets.connections(tally.source_port));
+            let (connection, policy) = self.refused(packets, tally);
             let sums = tally.sums;
             let all = found.entry(connection).and_modify(|(_, all)| all.add(sums)).or_insert((None, sums));
             all.0 = policy;
@@ -293,19 +243,27 @@ impl World {
         Some(format!("{}, rule {rule}: {from} to {to}{port}/{protocol}", step.policy))
     }
 
-    /// The first of these connections that policies refuse in their direction, and which; whether no rule is about it. If
-    /// none is refused any more it is the likeliest.
-    fn refused(&self, connections: [(Connection, Option<u16>); 2]) -> (Connection, Option<(RuleName, bool)>) {
-        let policy = |connection: &Connection, client_port| {
-            let flow = connection.flow(client_port);
-            let told = self.policy_state.book.explain_side(&flow, connection.direction);
-            let step = told.decisive.filter(|_| told.verdict == Verdict::Deny)?;
-            Some((self.rule_name(&step.policy, step.rule), step.rule.is_none()))
-        };
-        let [(likeliest, _), _] = connections;
-        let mut connections = connections.into_iter();
-        let found = connections.find_map(|(one, client_port)| Some((one, Some(policy(&one, client_port)?))));
-        found.unwrap_or((likeliest, None))
+    /// The connection of refused packets, and what refuses it now.
+    fn refused(&self, packets: &Packets, tally: &Tally) -> (Connection, Option<(RuleName, bool)>) {
+        let [likelier, _] = packets.roles(tally.source_port);
+        let role = tally.role.or_else(|| self.refused_role(packets, tally.source_port)).unwrap_or(likelier);
+        let (connection, client_port) = packets.connection(role, tally.source_port);
+        (connection, self.refusing(&connection, client_port))
+    }
+
+    /// The likelier of the roles in which policies refuse the sender of these packets.
+    fn refused_role(&self, packets: &Packets, source_port: Option<u16>) -> Option<Role> {
+        packets.roles(source_port).into_iter().filter(|role| packets.fit(*role)).find(|role| {
+            let (connection, client_port) = packets.connection(*role, source_port);
+            self.refusing(&connection, client_port).is_some()
+        })
+    }
+
+    /// The policy that refuses a connection in its direction, and whether no rule is about it.
+    fn refusing(&self, connection: &Connection, client_port: Option<u16>) -> Option<(RuleName, bool)> {
+        let told = self.policy_state.book.explain_side(&connection.flow(client_port), connection.direction);
+        let step = told.decisive.filter(|_| told.verdict == Verdict::Deny)?;
+        Some((self.rule_name(&step.policy, step.rule), step.rule.is_none()))
     }
 
     /// Who has an address. For many of them [`World::names`] is faster.

@@ -94,12 +94,20 @@ fn denial(direction: Direction, (source, from): (&str, u16), (destination, to): 
     }
 }
 
-fn report(world: &World, denials: &[Denial]) -> Vec<DeniedRow> {
+fn heard(world: &World, denials: &[Denial]) -> Denials {
     let mut all = Denials::default();
     for (second, denial) in (1..).zip(denials) {
-        all.note(denial, Duration::from_secs(second));
+        all.note(world, denial, Duration::from_secs(second));
     }
-    world.report_denials(&all, |time| format!("t{}", time.as_secs()))
+    all
+}
+
+fn rows(world: &World, heard: &Denials) -> Vec<DeniedRow> {
+    world.report_denials(heard, |time| format!("t{}", time.as_secs()))
+}
+
+fn report(world: &World, denials: &[Denial]) -> Vec<DeniedRow> {
+    rows(world, &heard(world, denials))
 }
 
 /// A row in one line.
@@ -197,6 +205,68 @@ fn what_is_allowed_by_now_names_no_policy() {
     assert!(text.contains("nobody"), "{text}");
 }
 
+/// The corrected policy still refuses the other way round, which nobody has tried.
+#[test]
+fn a_row_keeps_its_ends_when_its_connection_is_allowed() {
+    for port in [5432, 50_051] {
+        let mut world = world();
+        learn(&mut world, vec![policy("shop/quiet", "policyTypes: [Egress]")]);
+        let packet = denial(Direction::Egress, (WEB, 40_000), (DB, port));
+        let mut all = heard(&world, &[packet]);
+        let row = |policy: &str, sums: &str| {
+            format!(
+                "Egress default/web -> shop/db tcp Some({port}) None, {policy}, {sums}, link tt000000000001"
+            )
+        };
+        let told = |world: &World, all: &Denials| rows(world, all).iter().map(line).collect::<Vec<_>>();
+        assert_eq!(told(&world, &all), [row("default/out default true", "1 of 60 bytes t1..t1")]);
+        learn(&mut world, vec![Update::Policy("default/out".parse().unwrap(), None)]);
+        assert_eq!(told(&world, &all), [row("nobody default false", "1 of 60 bytes t1..t1")]);
+        // The kernel has the change a moment later.
+        all.note(&world, &packet, Duration::from_secs(2));
+        assert_eq!(told(&world, &all), [row("nobody default false", "2 of 120 bytes t1..t2")]);
+    }
+}
+
+#[test]
+fn a_sender_is_a_server_as_long_as_its_port_stays() {
+    let mut world = world();
+    let mut all = heard(&world, &[denial(Direction::Ingress, (DB, 50_051), (WEB, 40_000))]);
+    let opened = Update::Policy("shop/closed".parse().unwrap(), None);
+    learn(&mut world, vec![opened, policy("default/closed", "policyTypes: [Ingress]")]);
+    let text = line(&rows(&world, &all)[0]);
+    assert!(text.starts_with("Ingress default/web -> shop/db tcp Some(50051) None, nobody"), "{text}");
+    all.note(&world, &denial(Direction::Ingress, (DB, 45_000), (WEB, 40_000)), Duration::from_secs(2));
+    let text = line(&rows(&world, &all)[0]);
+    assert!(
+        text.starts_with("Ingress shop/db -> default/web tcp Some(40000) None, default/closed"),
+        "{text}"
+    );
+}
+
+/// Policies allow it by the time it is heard of, and refuse a ping the other way round.
+#[test]
+fn an_echo_request_is_never_an_answer() {
+    let request = Denial {
+        protocol: 1,
+        icmp_type: Some(8),
+        source_port: None,
+        destination_port: None,
+        ..denial(Direction::Ingress, (DB, 0), (WEB, 0))
+    };
+    let text = line(&report(&world(), &[request])[0]);
+    assert!(text.starts_with("Ingress shop/db -> default/web icmp None Some(8), nobody"), "{text}");
+}
+
+/// An agent that starts hears of packets before it has read its store.
+#[test]
+fn policies_that_come_later_tell_who_is_the_client() {
+    let (empty, world) = (World::new(NodeId::from_bytes([1; 16]), "n1".parse().unwrap()), world());
+    let all = heard(&empty, &[denial(Direction::Ingress, (DB, 50_051), (WEB, 40_000))]);
+    let text = line(&rows(&world, &all)[0]);
+    assert!(text.starts_with("Ingress default/web -> shop/db tcp Some(50051) None, shop/closed"), "{text}");
+}
+
 #[test]
 fn a_line_names_the_rule_that_logs() {
     let mut world = world();
@@ -243,15 +313,17 @@ fn rows_are_json_of_one_level() {
 
 #[test]
 fn one_who_tries_every_port_leaves_the_others_theirs() {
-    let mut all = Denials::default();
+    let (world, mut all) = (world(), Denials::default());
     let quiet = denial(Direction::Ingress, (OUTSIDE, 50_000), (DB, 5432));
-    all.note(&quiet, Duration::ZERO);
+    all.note(&world, &quiet, Duration::ZERO);
     for port in 1..=10_000 {
-        all.note(&denial(Direction::Ingress, (WEB, 40_000), (DB, port)), Duration::from_secs(port.into()));
+        all.note(
+            &world,
+            &denial(Direction::Ingress, (WEB, 40_000), (DB, port)),
+            Duration::from_secs(port.into()),
+        );
     }
     assert_eq!(all.len(), MOST_DENIALS_OF_ONE + 1);
-    let world = world();
-    let rows = |all: &Denials| world.report_denials(all, |_| String::new());
     let has = |rows: &[DeniedRow], client: &str, port: u16| {
         let is_it = |row: &DeniedRow| {
             let of = row.connection.as_ref().unwrap();
@@ -259,18 +331,18 @@ fn one_who_tries_every_port_leaves_the_others_theirs() {
         };
         rows.iter().any(is_it)
     };
-    let told = rows(&all);
+    let told = rows(&world, &all);
     assert!(has(&told, OUTSIDE, 5432) && has(&told, WEB, 10_000) && !has(&told, WEB, 1));
     // From everywhere: the oldest go.
     for host in 0..u32::try_from(MOST_DENIALS).unwrap() + 10 {
         let source = IpAddr::from(Ipv4Addr::from(0x0b00_0000 + host));
-        all.note(&Denial { source, ..quiet }, Duration::from_secs(20_000));
+        all.note(&world, &Denial { source, ..quiet }, Duration::from_secs(20_000));
     }
     assert_eq!(all.len(), MOST_DENIALS);
-    assert!(!has(&rows(&all), OUTSIDE, 5432));
+    assert!(!has(&rows(&world, &all), OUTSIDE, 5432));
     // The kept ones are counted on.
     let last = Denial { source: IpAddr::from(Ipv4Addr::from(0x0b00_0000 + 4000)), ..quiet };
-    all.note(&last, Duration::from_secs(30_000));
+    all.note(&world, &last, Duration::from_secs(30_000));
     assert_eq!(all.len(), MOST_DENIALS);
-    assert!(rows(&all).iter().any(|row| row.packets == 2));
+    assert!(rows(&world, &all).iter().any(|row| row.packets == 2));
 }

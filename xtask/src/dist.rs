@@ -27,7 +27,7 @@ const FILES: [(&str, &str); 9] = [
     ("network/NetworkManager.conf", "usr/lib/NetworkManager/conf.d/tartan.conf"),
     ("network/networkd.network", "usr/lib/systemd/network/05-tartan.network"),
     ("network/networkd.conf", "usr/lib/systemd/networkd.conf.d/tartan.conf"),
-    ("network/sysctl.conf", "usr/lib/sysctl.d/10-tartan.conf"),
+    ("network/modprobe.conf", "usr/lib/modprobe.d/tartan.conf"),
     ("docker/tartan.spec", "usr/lib/docker/plugins/tartan.spec"),
     ("podman/50-tartan.conf", "etc/containers/containers.conf.d/50-tartan.conf"),
     ("tartand.toml", "usr/share/tartan/tartand.toml"),

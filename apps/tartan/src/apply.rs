@@ -23,7 +23,7 @@ const POLICIES_OF_PODS: [ObjectKind; 3] = [
 /// Istio's policies, which networks with `serviceMesh: true` enforce, too.
 const OF_ISTIO: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
 /// Conditions that come and go by themselves: work that is under way, and what sessions and probes find.
-const PASSING: [&str; 12] = [
+const PASSING: [&str; 13] = [
     "BgpSessionDown",
     "Isolated",
     "JoinWaits",
@@ -32,6 +32,7 @@ const PASSING: [&str; 12] = [
     "MorePeers",
     "NoAddressBlock",
     "PeerNotAnswering",
+    "PeerNotEncrypted",
     "PodInterfaceIncomplete",
     "PolicyNotInForce",
     "ProxyDoesNotAsk",
@@ -52,6 +53,7 @@ pub(crate) fn apply(
     let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
     let has_policy = kinds.iter().any(|kind| POLICIES_OF_PODS.contains(kind));
     let before = if objects.iter().any(is_about_networks) { conditions(agent) } else { None };
+    crate::policy::warn_of_unmatched(agent, &objects);
     let applied: Vec<Applied> = agent.ask_about(objects, |objects| Request::Apply { objects })?;
     // They are in the store, whatever comes of the rest.
     show(&applied)?;

@@ -155,7 +155,7 @@ Examples:
         /// A file, a folder with .yaml, .yml and .json files, or - for standard input; can be repeated
         #[arg(short, long = "file", value_name = "FILE|DIR|-", required = true)]
         files: Vec<PathBuf>,
-        /// Wait until every live agent has this and all earlier writes in its kernel, or show which has not, and why
+        /// Wait until every node has this and all earlier writes in its kernel. Names each node that does not confirm, and fails if its agent or kernel still answers
         #[arg(long)]
         wait: bool,
         /// The namespace for objects that do not name one

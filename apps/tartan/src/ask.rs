@@ -55,12 +55,26 @@ impl Agent {
         }
     }
 
-    /// Waits until all live nodes have in their kernels what is in the store.
+    /// Waits until all running nodes have in their kernels what is in the store, and warns of the nodes that are down.
     ///
     /// # Errors
-    /// As [`Agent::ask`], and when some node takes too long.
+    /// As [`Agent::ask`], and when a node that still answers does not confirm.
     pub(crate) fn wait_for_all(&self) -> Result<()> {
-        waiting_for("all live nodes to apply it", || self.ask(&Request::Wait))
+        let down: Vec<String> =
+            waiting_for("all live nodes to apply it", || match self.ask(&Request::Confirm) {
+                // Older agents do not list unconfirmed nodes.
+                Err(error) if says(&error, "unknown variant") => {
+                    self.ask(&Request::Wait).map(|()| Vec::new())
+                }
+                answer => answer,
+            })?;
+        for node in down {
+            crate::output::say(format_args!(
+                "warning: node {node} did not confirm: neither its agent nor its kernel answers this node; if it \
+                 is running, it uses the previous rules until its agent reaches the cluster"
+            ));
+        }
+        Ok(())
     }
 
     /// Asks what becomes of a connection.

@@ -10,6 +10,7 @@ mod cluster;
 mod documentation;
 mod files;
 mod items;
+mod kinds;
 mod kubectl;
 mod kubernetes;
 mod lab;

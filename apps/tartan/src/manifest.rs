@@ -7,12 +7,14 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tartan_api::calico::{self, Remark};
 use tartan_api::meta::Source;
-use tartan_api::object::{self, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind, PolicyObject};
+use tartan_api::object::{
+    self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind, PolicyObject,
+};
 use tartan_model::Name;
 
 use crate::ask::SERVICE;
 use crate::items::{self, Part};
-use crate::workload;
+use crate::{kinds, workload};
 
 /// How deep lists may be within lists.
 const MAX_DEPTH: u8 = 8;
@@ -30,6 +32,8 @@ pub(crate) struct Reading {
     pub(crate) as_pods: bool,
     /// Everything is also kept as it is written, whoever it is for. It need not be an object.
     pub(crate) keeps_documents: bool,
+    /// The budget for alias expansion, shared by all files of a command.
+    pub(crate) aliases: AliasBudget,
 }
 
 /// What a text holds.
@@ -71,7 +75,11 @@ struct HeadMetadata {
 /// With what is wrong, and where.
 pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, String> {
     let mut manifest = Manifest::default();
-    for Document { offset, text } in object::documents(text) {
+    let documents = object::documents(text);
+    if let Some(Document { offset, .. }) = documents.iter().find(|it| !how.aliases.admits(it.text)) {
+        return Err(format!("{file}:{}: {}", offset + 1, AliasBudget::EXCEEDED));
+    }
+    for Document { offset, text } in documents {
         let part = Part { offset, text: text.into() };
         manifest.add(file, &part, how, 0)?;
         if manifest.objects.len() > MAX_OBJECTS {
@@ -148,7 +156,19 @@ impl Manifest {
             }
             return Ok(());
         }
+        let version = head.api_version.as_deref();
+        if let Some(meant) = head.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() {
+            return Err(format!(
+                "{file}:{first}: there is no kind {} in {}; did you mean {meant} of {}?",
+                short(kind),
+                short(version.unwrap_or("any API version")),
+                meant.api_version()
+            ));
+        }
         if !how.strict && head.is_of_others() {
+            if let Some(advice) = kinds::replacement(version, kind) {
+                self.warnings.push(format!("{file}:{first}: {} is not enforced: {advice}", head.full_kind()));
+            }
             *self.skipped.entry(head.full_kind()).or_default() += 1;
             return Ok(());
         }

@@ -1,5 +1,6 @@
 //! Questions about policies as a whole, to an agent or to files alone: what a change does, rules without effect, tests, a graph.
 
+mod documents;
 mod expected;
 mod graph;
 mod mesh_settings;
@@ -12,7 +13,8 @@ use tartan_api::object::Object;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{GraphEdge, LintRow, Plan};
 use tartan_policy::analysis::{
-    Finding, Site, differences, edges as edges_of, lint as lint_of, words as words_of,
+    Finding, MOST_GROUPS, Site, differences, edges as edges_of, groups_left_out, lint as lint_of, unmatched,
+    words as words_of,
 };
 use tartan_policy::form::PolicyId;
 
@@ -33,14 +35,42 @@ pub(crate) fn plan(agent: impl FnOnce() -> Result<Agent>, args: &PlanArgs) -> Re
     let (Some(from), Some(to)) = (&args.from, &args.to) else {
         let agent = agent()?;
         let objects = files::read(&args.files, &Reading::default())?;
+        warn_of_unmatched(&agent, &objects);
         return agent.ask_about(objects, |objects| Request::Plan { objects });
     };
     let (before, after) = (site(std::slice::from_ref(from))?, site(std::slice::from_ref(to))?);
     let (found, words) =
         before.survey(|was| after.survey(|will_be| (differences(was, will_be), words_of(&[was, will_be]))));
     let called = |policy: &PolicyId, rule| after.rule_name(policy, rule);
+    let known = before.survey(|survey| unmatched(survey, &|_| true));
+    let is_new = |finding: &Finding| !known.contains(finding);
+    let unmatched = after.survey(|survey| unmatched(survey, &|_| true));
+    unmatched.iter().filter(|it| is_new(it)).for_each(|finding| warn(&finding.row(&called)));
     let verdicts = found.changes.iter().map(|change| change.row(&called, &words)).collect();
     Ok(Plan { verdicts, left_out: found.left_out, ..Plan::default() })
+}
+
+/// Warns of selectors in these objects that match nothing in the cluster: a typing mistake in one leaves a pod open.
+pub(crate) fn warn_of_unmatched(agent: &Agent, objects: &[Object]) {
+    if !objects.iter().any(|object| matches!(object, Object::NetworkPolicy(_) | Object::Policy(_))) {
+        return;
+    }
+    // Agents of earlier releases do not know the request. Every other failure shows in the request that follows.
+    let rows: Result<Vec<LintRow>> = agent.ask(&Request::Unmatched { objects: objects.to_vec() });
+    rows.iter().flatten().for_each(warn);
+}
+
+fn warn(LintRow { rule, message, .. }: &LintRow) {
+    let namespace = rule.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
+    say(format_args!("warning: {} {namespace}{}: {message}", rule.kind, rule.name));
+}
+
+fn warn_if_incomplete(left_out: u64) {
+    if left_out > 0 {
+        say(format_args!(
+            "warning: the graph is incomplete: {left_out} groups were left out, as only {MOST_GROUPS} are analyzed"
+        ));
+    }
 }
 
 /// Returns rules that do not do what they seem to, and settings of a service mesh in files that leave a gap.
@@ -68,6 +98,8 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
         ));
     }
     rows.extend(mesh_settings::gaps(&documents));
+    rows.extend(documents::second_authorizers(&documents));
+    rows.extend(documents::unenforced(&documents));
     Ok(rows)
 }
 
@@ -77,9 +109,15 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
 /// As [`plan`].
 pub(crate) fn edges(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> Result<Vec<GraphEdge>> {
     if objects.files.is_empty() {
-        return agent()?.ask(&Request::Graph);
+        let agent = agent()?;
+        // Agents of earlier releases do not know the request.
+        warn_if_incomplete(agent.ask(&Request::GroupsLeftOut).unwrap_or(0));
+        return agent.ask(&Request::Graph);
     }
-    let (edges, words) = site(&objects.files)?.survey(|survey| (edges_of(survey), words_of(&[survey])));
+    let (edges, words) = site(&objects.files)?.survey(|survey| {
+        warn_if_incomplete(groups_left_out(survey));
+        (edges_of(survey), words_of(&[survey]))
+    });
     Ok(edges.iter().map(|edge| edge.row(&words)).collect())
 }
 

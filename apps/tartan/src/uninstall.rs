@@ -6,6 +6,7 @@
 mod agent;
 mod docker;
 mod files;
+mod forwarding;
 mod interrupt;
 mod places;
 mod store;
@@ -24,6 +25,7 @@ use crate::table;
 use crate::usage::Usage;
 use agent::Agent;
 use files::Files;
+use forwarding::Forwarding;
 use interrupt::explain_interrupts;
 use places::Places;
 
@@ -100,9 +102,9 @@ fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
         .context("cannot read the kernel's state; run tartan uninstall as root")?;
     let found = kernel.find().context("cannot read what is in the kernel")?;
     let files = Files::find(places);
-    let (settings, unclear) = settings(places);
+    let (settings, notes) = settings(places);
     let mut kept = files.kept;
-    kept.extend(unclear);
+    kept.extend(notes);
     Ok(UninstallPlan {
         agent: agent.state(),
         pods: agent.pods(),
@@ -114,11 +116,12 @@ fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
     })
 }
 
-/// The settings that are to be put back, and why it is not known, if it is not.
-fn settings(places: &Places) -> (Vec<Setting>, Option<String>) {
+/// The settings that are to be put back, and notes about those that stay.
+fn settings(places: &Places) -> (Vec<Setting>, Vec<String>) {
     let file = places.saved_settings();
     match sysctl::saved(&places.settings, &file) {
-        Ok(saved) => {
+        Ok(mut saved) => {
+            let notes = Forwarding::find(places).keep(&mut saved);
             let differs = |saved: &sysctl::Saved| saved.now.as_ref().is_some_and(|now| *now != saved.old);
             let changed = saved.into_iter().filter(differs);
             let setting = |saved: sysctl::Saved| Setting {
@@ -126,11 +129,11 @@ fn settings(places: &Places) -> (Vec<Setting>, Option<String>) {
                 now: saved.now.unwrap_or_default(),
                 then: saved.old,
             };
-            (changed.map(setting).collect(), None)
+            (changed.map(setting).collect(), notes)
         }
         Err(error) => {
             let file = file.display();
-            (Vec::new(), Some(format!("{file}: cannot be read ({error}); settings stay as they are")))
+            (Vec::new(), vec![format!("{file}: cannot be read ({error}); settings stay as they are")])
         }
     }
 }
@@ -177,13 +180,14 @@ fn clear_kernel(places: &Places, outcome: &mut Uninstalled) {
 }
 
 fn put_back(places: &Places, outcome: &mut Uninstalled) {
-    let saved = match sysctl::saved(&places.settings, &places.saved_settings()) {
+    let mut saved = match sysctl::saved(&places.settings, &places.saved_settings()) {
         Ok(saved) => saved,
         Err(error) => {
             let file = places.saved_settings();
             return outcome.failed.push(format!("{}: {error}; settings stay as they are", file.display()));
         }
     };
+    outcome.kept.extend(Forwarding::find(places).keep(&mut saved));
     for saved in saved {
         match sysctl::give_back(&places.settings, &saved) {
             Ok(None) => {}

@@ -106,6 +106,9 @@ impl<K: NodeKernel> Agent<K> {
         if parts.serves_names {
             state.apply(Update::ServesNames);
         }
+        if let Some(mesh) = parts.cluster.mesh() {
+            state.apply(Update::GossipsAt(mesh.port()));
+        }
         if parts.cluster.lends_addresses() {
             state.apply(Update::LendsAddresses);
         }
@@ -330,7 +333,7 @@ impl<K: NodeKernel> Agent<K> {
         };
         queries.into_iter().for_each(|query| query.run(&view));
         if self.cluster.has_barriers() {
-            let reasons = view.unfinished().into_iter().map(|report| report.message).collect();
+            let reasons = view.unconfirmed();
             self.cluster.answer_barriers(reasons, now);
         }
     }

@@ -145,7 +145,8 @@ fn run(config: &Config) -> anyhow::Result<End> {
     show_health(inbox.clone(), cluster.clone())?;
     // Before this agent is ready: dockerd starts next, and gives containers up whose driver does not listen.
     let containers = start_containers(config, &inbox, &metrics)?;
-    let _names = config.containers.names.then(|| Names::start(inbox.clone())).transpose()?;
+    let internal = containers.as_ref().map(|containers| containers.internal_subnets()).unwrap_or_default();
+    let _names = config.containers.names.then(|| Names::start(inbox.clone(), internal)).transpose()?;
     let api = SocketApi::new(inbox, cluster.clone(), metrics).with_containers(containers);
     let server = server.serve(Arc::new(api))?;
     if let Some(folder) = &config.cni_config_dir {
@@ -229,6 +230,7 @@ fn open_kernel(config: &Config) -> anyhow::Result<Kernel> {
         Kernel::open(Marks::Node).context("cannot talk to the kernel; tartand needs to be root")?;
     kernel.use_sysctls_below(config.sysctl_dir.clone());
     kernel.save_settings_in(config.state_dir.join("sysctls.json"));
+    kernel.note_forwarding_in(config.run_dir.join("forwarding"));
     let pins = Pins::new(&config.run_dir, config.bpf_dir.clone());
     if config.guards == Guards::Bpf {
         match kernel.use_programs(pins.clone()) {

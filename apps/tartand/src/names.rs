@@ -11,6 +11,7 @@ use anyhow::Context;
 use tartan_api::container::NAME_SERVERS;
 use tartan_names::{Directory, NameServer, NotNow};
 
+use crate::containers::InternalSubnets;
 use crate::event::{Event, Inbox};
 use crate::kernel::Needs;
 use crate::pods::{PodRequest, RuntimeReport};
@@ -32,9 +33,9 @@ impl Names {
     ///
     /// # Errors
     /// When there is no room for a thread.
-    pub fn start(inbox: Inbox) -> anyhow::Result<Names> {
+    pub fn start(inbox: Inbox, internal: InternalSubnets) -> anyhow::Result<Names> {
         let (stop, stopped) = channel();
-        let serve = move || Service::new(inbox).run(&stopped);
+        let serve = move || Service::new(inbox, internal).run(&stopped);
         thread::Builder::new()
             .name("name-service".into())
             .spawn(serve)
@@ -44,9 +45,13 @@ impl Names {
 }
 
 /// Asks the event loop, so that no answer is older than what the agent knows.
-struct Containers(Inbox);
+struct Containers(Inbox, InternalSubnets);
 
 impl Directory for Containers {
+    fn serves(&self, client: IpAddr) -> bool {
+        !self.1.contains(client)
+    }
+
     fn addresses(&self, name: &str, client: Option<IpAddr>) -> Result<Option<Vec<IpAddr>>, NotNow> {
         let name = name.to_owned();
         let answer = move |view: &View<'_>| match view.addresses_named(&name, client) {
@@ -61,6 +66,7 @@ impl Directory for Containers {
 /// The server, and where it is.
 struct Service {
     inbox: Inbox,
+    internal: InternalSubnets,
     server: Option<NameServer>,
     addresses: Vec<IpAddr>,
     /// Why it is not served, as it was reported.
@@ -68,8 +74,8 @@ struct Service {
 }
 
 impl Service {
-    fn new(inbox: Inbox) -> Service {
-        Service { inbox, server: None, addresses: Vec::new(), failure: None }
+    fn new(inbox: Inbox, internal: InternalSubnets) -> Service {
+        Service { inbox, internal, server: None, addresses: Vec::new(), failure: None }
     }
 
     fn run(mut self, stopped: &Receiver<Infallible>) {
@@ -96,7 +102,7 @@ impl Service {
         if addresses.is_empty() {
             return None;
         }
-        match NameServer::start(&addresses, Arc::new(Containers(self.inbox.clone()))) {
+        match NameServer::start(&addresses, Arc::new(Containers(self.inbox.clone(), self.internal.clone()))) {
             Ok(server) => {
                 self.server = Some(server);
                 self.addresses = addresses;

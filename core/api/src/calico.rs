@@ -5,6 +5,7 @@ mod addresses;
 mod check;
 mod configuration;
 mod felix;
+mod felix_settings;
 mod filter;
 mod form;
 mod host_endpoint;

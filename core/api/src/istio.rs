@@ -32,7 +32,10 @@ pub const HBONE: u16 = 15008;
 
 /// The values of [`PROXY_LABEL`] that mean a proxy that asks.
 const PROXIES: [&str; 2] = ["envoy", ISTIO];
-const ISTIO: &str = "istio";
+/// The value of [`PROXY_LABEL`] for Istio's proxy.
+pub const ISTIO: &str = "istio";
+/// The ports of Istio's proxy for merged metrics, health and Envoy's metrics, which Istio leaves outside its policies.
+pub const PROXY_PORTS: [u16; 3] = [15020, 15021, 15090];
 
 /// Returns the service account that a certificate's URI names, if that is one of this trust domain:
 /// `spiffe://DOMAIN/ns/NAMESPACE/sa/ACCOUNT`.

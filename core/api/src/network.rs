@@ -113,7 +113,8 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_to_node: Option<EgressToNode>,
     /// `off`, `preferred` or `required`: whether packets between nodes are encrypted (docs/guides/encryption.md). The
-    /// strictest of all networks holds. Default: `off`; `weave`: `preferred`.
+    /// strictest of all networks holds. Default: `off`. A new `weave` network records `required`; one that has no
+    /// value recorded is `preferred`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// Whether policies may depend on requests and certificates, about which proxies of pods ask the agent
@@ -386,6 +387,18 @@ impl ClusterNetwork {
         self.spec.egress_to_node = self.spec.egress_to_node.or(chosen);
         let stored = stored.and_then(|stored| stored.resolve().ok());
         self.size_blocks(stored.as_ref());
+    }
+
+    /// Records `required` for a new `weave` network that leaves encryption open, and keeps it when the same file is applied
+    /// again. Call it only where the network is written: a stored network without a value means `preferred`.
+    pub fn record_encryption(&mut self, stored: Option<&ClusterNetwork>) {
+        let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
+        let keeps = |stored: &ClusterNetwork| {
+            is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)
+        };
+        if is_weave(&self.spec) && stored.is_none_or(keeps) {
+            self.spec.encryption.get_or_insert(Encryption::Required);
+        }
     }
 
     /// Fills in the block sizes that are left open: those that this network's pools have already, else the preset's.

@@ -20,7 +20,7 @@ use crate::policy::NetworkPolicy;
 pub use kind::{NoKind, ObjectKind};
 pub(crate) use policy::ObjectReader;
 pub use policy::PolicyObject;
-pub use yaml::{from_yaml, options, reason};
+pub use yaml::{AliasBudget, from_yaml, options, reason};
 
 /// The largest text that is read: 1 MiB.
 pub const MAX_TEXT: usize = 1 << 20;
@@ -214,6 +214,10 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Object>, ObjectError> {
     let documents = documents(text);
     if documents.len() > MAX_OBJECTS {
         return Err(too_much("it holds more than 10000 objects"));
+    }
+    let aliases = AliasBudget::default();
+    if documents.len() > 1 && !documents.iter().all(|document| aliases.admits(document.text)) {
+        return Err(too_much("it repeats itself by aliases"));
     }
     let objects: Vec<Object> =
         documents.iter().map(|document| document.object(file)).collect::<Result<_, _>>()?;

@@ -51,6 +51,13 @@ pub enum Request {
     Lint,
     /// Who may talk to whom. Answered by a list of [`crate::verb::GraphEdge`].
     Graph,
+    /// How many groups [`Request::Graph`] leaves out. Answered by a number.
+    GroupsLeftOut,
+    /// The selectors in these objects that would match nothing. Answered by a list of [`crate::verb::LintRow`].
+    Unmatched {
+        /// The objects, which are not written.
+        objects: Vec<Object>,
+    },
     /// This node's living connections that staged policies would end. Answered by a list of [`crate::verb::EndingConnection`].
     Staged,
     /// Answered by a list of [`crate::verb::IpamRow`].
@@ -98,6 +105,8 @@ pub enum Request {
     },
     /// Until every live agent has everything that is in the store now in its kernel. Answered by null.
     Wait,
+    /// Like [`Request::Wait`], but answered by the names of the nodes that are down and have not confirmed.
+    Confirm,
     /// Answered by a list of [`Object`].
     Get {
         /// Which kind.

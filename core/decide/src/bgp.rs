@@ -11,6 +11,7 @@ use std::num::NonZeroU8;
 use std::time::Duration;
 
 use tartan_api::calico::{BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
+use tartan_api::network::Encryption;
 use tartan_api::network::{Bgp, BgpRole, BgpRouter, Network};
 use tartan_api::secret::SecretKeyRef;
 use tartan_bgp::bfd::{Timing, Watch};
@@ -83,9 +84,16 @@ pub struct RouteFacts {
     sources: Vec<(Cidr, IpAddr)>,
     /// Nodes whose links take smaller packets than this one's, by their addresses.
     mtus: BTreeMap<IpAddr, Mtu>,
+    /// Pools with encrypted traffic, each with the shortest prefix length at which a learned route would bypass the encryption.
+    encrypted: Vec<(Cidr, u8)>,
 }
 
 impl RouteFacts {
+    /// Whether a learned route to this prefix would take packets between pods out of their encryption. Such a route is not used.
+    pub fn bypasses_encryption(&self, dst: &Cidr) -> bool {
+        self.encrypted.iter().any(|(pool, shortest)| pool.covers(dst) && dst.length() >= *shortest)
+    }
+
     /// The route to a prefix that a routing protocol has learned.
     pub fn route(&self, dst: Cidr, next_hops: NextHops) -> Route {
         let source = self.sources.iter().find(|(range, _)| range.covers(&dst)).map(|(_, source)| *source);
@@ -189,7 +197,14 @@ impl World {
         let smaller = self.peers().filter(|peer| !sources.is_empty() && peer.mtu < own);
         let mtus =
             smaller.flat_map(|peer| peer.addresses.iter().map(move |address| (address.address(), peer.mtu)));
-        RouteFacts { mtus: mtus.collect(), sources }
+        let pools = self.networks.values().flat_map(|network| &network.pools);
+        let encrypted = pools.filter_map(|pool| match self.encryption() {
+            Encryption::Off => None,
+            // Routes to whole blocks serve the peers without keys, and have a lower priority than tunnel routes.
+            Encryption::Preferred => Some((pool.cidr(), pool.block_size().saturating_add(1))),
+            Encryption::Required => Some((pool.cidr(), 0)),
+        });
+        RouteFacts { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
     }
 
     fn bgp_networks(&self) -> impl Iterator<Item = (&Network, &Bgp)> {
@@ -249,6 +264,7 @@ mod tests {
         let facts = RouteFacts {
             sources: vec![("10.244.0.0/16".parse().unwrap(), address("10.244.0.0"))],
             mtus: BTreeMap::from([(address("192.0.2.2"), small)]),
+            encrypted: Vec::new(),
         };
         let route = |to: &str, by: &str| {
             let hop = NextHop::new(address(by), "eth0".parse().unwrap());

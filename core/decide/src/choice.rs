@@ -131,6 +131,8 @@ pub struct SegmentChoice {
     pub pools: Vec<Cidr>,
     /// Whether the agent carries frames itself where VXLAN does not.
     pub has_sleeve: bool,
+    /// Whether broadcast and multicast enter the tunnels unchecked, because every other node evaluates them for its own pods.
+    pub peers_evaluate_strays: bool,
 }
 
 /// A network's bridge on this node.
@@ -233,6 +235,8 @@ pub struct EndpointChoice {
     pub gateway_mac: Mac,
     /// This node's source addresses for its own traffic to the pod, by family as far as there is one.
     pub sources: Vec<IpAddr>,
+    /// Whether policies evaluate the stray frames at its port of a bridge.
+    pub is_receiver: bool,
     /// How policies judge it.
     pub judged: Vec<PolicyRow>,
 }

@@ -229,6 +229,14 @@ pub enum Condition {
         /// The nodes.
         nodes: Names,
     },
+    /// Other nodes do not apply policies to broadcast and link-local addresses, and accept plain packets of pods.
+    #[error(
+        "{nodes}: their release does not apply policies to broadcast, multicast and link-local addresses, nor does it drop forged plain packets where encryption is required; upgrade it"
+    )]
+    LackingProtections {
+        /// The nodes.
+        nodes: Names,
+    },
     /// There are policies, and no network that they are about.
     #[error("{count} {} enforced: no network here has `policy: true`; apply one that has", if *count == 1 { "policy is not" } else { "policies are not" })]
     IdlePolicies {
@@ -331,6 +339,7 @@ impl Condition {
             Condition::NoProfile { .. } => "ProfileMissing",
             Condition::NoHostLink { .. } => "HostInterfaceUnknown",
             Condition::LackingKinds { .. } | Condition::LackingServiceMesh { .. } => "NodesLackKinds",
+            Condition::LackingProtections { .. } => "NodesLackProtections",
             Condition::IdlePolicies { .. } => "PoliciesNotEnforced",
             Condition::IdleBgp { .. } => "BgpObjectsWithoutEffect",
             Condition::NoFilter { .. } => "BgpFilterMissing",
@@ -355,6 +364,7 @@ impl Condition {
             | Condition::NoTier { policies: names, .. }
             | Condition::LackingKinds { nodes: names, .. }
             | Condition::LackingServiceMesh { nodes: names }
+            | Condition::LackingProtections { nodes: names }
             | Condition::TakenSocket { pods: names } => names.count(),
             _ => 1,
         }
@@ -382,6 +392,7 @@ impl Condition {
                 | Condition::NoHostLink { .. }
                 | Condition::LackingKinds { .. }
                 | Condition::LackingServiceMesh { .. }
+                | Condition::LackingProtections { .. }
                 | Condition::IdleBgp { .. }
                 | Condition::NoFilter { .. }
                 | Condition::NoSession { .. }

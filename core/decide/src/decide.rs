@@ -307,6 +307,7 @@ impl World {
         let networks = endpoint.addresses.iter().zip(&endpoint.blocks).map(network_of).collect();
         let awaits_labels = open && self.awaits_labels(&endpoint);
         EndpointChoice {
+            is_receiver: self.is_receiver(&endpoint),
             endpoint,
             mtu,
             may_take_sleeve,

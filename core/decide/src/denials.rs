@@ -14,6 +14,7 @@ use tartan_host::Denial;
 use tartan_model::{Direction, IfName, NodeName, PodName, Verdict};
 use tartan_policy::form::Action;
 
+use crate::aliases::Aliases;
 use crate::holder::Holder;
 use crate::{RefusedCall, World};
 use packets::{Connection, Packets, Role};
@@ -123,18 +124,19 @@ impl Tally {
 struct Names<'a> {
     pods: BTreeMap<IpAddr, (&'a PodName, Option<&'a IfName>)>,
     nodes: BTreeMap<IpAddr, NodeName>,
+    aliases: &'a Aliases,
 }
 
 impl Names<'_> {
     fn end(&self, address: IpAddr) -> End {
-        let pod = self.pods.get(&address).map(|(pod, _)| (*pod).clone());
+        let pod = self.pods.get(&self.aliases.assigned(address)).map(|(pod, _)| (*pod).clone());
         let node = if pod.is_none() { self.nodes.get(&address).cloned() } else { None };
         End { pod, node, address }
     }
 
     /// The host's end of the pod here that an address belongs to.
     fn link(&self, address: IpAddr) -> Option<IfName> {
-        self.pods.get(&address).and_then(|(_, link)| link.cloned())
+        self.pods.get(&self.aliases.assigned(address)).and_then(|(_, link)| link.cloned())
     }
 }
 
@@ -231,7 +233,7 @@ impl World {
     /// Returns the line about the first of these connections that a rule logs.
     fn logged(&self, connections: impl Iterator<Item = (Connection, Option<u16>)>) -> Option<String> {
         let mut told = connections.filter_map(|(connection, client_port)| {
-            let flow = connection.flow(client_port);
+            let flow = self.policy_state.aliases.evaluated(connection.flow(client_port));
             let steps = self.policy_state.book.explain_side(&flow, connection.direction).steps;
             let step = steps.into_iter().find(|step| step.action == Some(Action::Log))?;
             Some((connection, step))
@@ -261,7 +263,8 @@ impl World {
 
     /// The policy that refuses a connection in its direction, and whether no rule is about it.
     fn refusing(&self, connection: &Connection, client_port: Option<u16>) -> Option<(RuleName, bool)> {
-        let told = self.policy_state.book.explain_side(&connection.flow(client_port), connection.direction);
+        let flow = self.policy_state.aliases.evaluated(connection.flow(client_port));
+        let told = self.policy_state.book.explain_side(&flow, connection.direction);
         let step = told.decisive.filter(|_| told.verdict == Verdict::Deny)?;
         Some((self.rule_name(&step.policy, step.rule), step.rule.is_none()))
     }
@@ -273,7 +276,7 @@ impl World {
             Holder::Pod(node, key) => Some(self.remote_endpoint(node, &key)?.pod.clone()),
             Holder::Host(_) => None,
         };
-        let pod = self.pods_at(address).into_iter().find_map(name);
+        let pod = self.pods_at(self.policy_state.aliases.assigned(address)).into_iter().find_map(name);
         let node = if pod.is_none() { self.node_at(address) } else { None };
         let node = node.and_then(|id| match self.node(&id) {
             Some(node) => Some(node.name.clone()),
@@ -301,7 +304,7 @@ impl World {
         for node in self.every_node() {
             nodes.extend(node.all_addresses().map(|address| (address, node.name.clone())));
         }
-        Names { pods: others.chain(own).collect(), nodes }
+        Names { pods: others.chain(own).collect(), nodes, aliases: &self.policy_state.aliases }
     }
 }
 

@@ -21,6 +21,8 @@ pub struct EgressRules {
     pub no_masquerade: Vec<(Cidr, Cidr)>,
     /// The first is of one network, the second of another.
     pub cross_network: Vec<(Cidr, Cidr)>,
+    /// The ranges that pods of all networks have addresses from; no two overlap.
+    pub pods: Vec<Cidr>,
 }
 
 impl EgressRules {
@@ -66,6 +68,7 @@ impl World {
         for own in all.iter().filter(|own| own.network.is_segment()) {
             out.masquerade.extend(own.network.ranges().flat_map(|pool| from_outside(pool, &taken)));
         }
+        out.pods = Cidr::aggregate(taken);
         Some(out)
     }
 

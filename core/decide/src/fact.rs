@@ -38,6 +38,8 @@ pub enum Update {
     ServesNames,
     /// The cluster has nodes lend each other addresses: a pod can move to another node with its own.
     LendsAddresses,
+    /// The cluster is a mesh whose agents gossip at this port.
+    GossipsAt(tartan_model::Port),
     /// The labels that this node's configuration gives it.
     OwnLabels(BTreeMap<String, String>),
     /// The interface to the other nodes, or why there is none.

@@ -1,13 +1,15 @@
 //! The effect of policies on connections: what other objects would change, which rules do nothing, who may talk to whom.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_api::explain::ProtocolNumber;
 use tartan_api::verb::{End, EndingConnection, GraphEdge, LintRow, VerdictChange};
 use tartan_host::Connection;
 use tartan_model::{Cidr, Direction, Family, Verdict};
-use tartan_policy::analysis::{Party, differences_beside_open_ports, edges, lint, words};
+use tartan_policy::analysis::{
+    Party, differences_beside_open_ports, edges, groups_left_out, lint, unmatched, words,
+};
 use tartan_policy::explain::{Flow, Step};
 use tartan_policy::form::PolicyId;
 
@@ -83,6 +85,38 @@ impl World {
         self.survey(lint).iter().map(|finding| finding.row(&called)).collect()
     }
 
+    /// Returns the selectors that match nothing, in the policies with these names (`NAME` or `NAMESPACE/NAME`).
+    pub fn unmatched_selectors(&self, names: &BTreeSet<String>) -> Vec<LintRow> {
+        let called = |policy: &PolicyId, rule| self.rule_name(policy, rule);
+        let is_named = |PolicyId { name, namespace, .. }: &PolicyId| match namespace {
+            Some(namespace) => names.contains(&format!("{namespace}/{name}")),
+            None => names.contains(name.as_str()),
+        };
+        self.survey(|survey| unmatched(survey, &is_named))
+            .iter()
+            .map(|finding| finding.row(&called))
+            .collect()
+    }
+
+    /// Returns the address by which policies evaluate this one: a bridged pod's link-local address stands for its assigned one.
+    pub fn assigned_address(&self, address: IpAddr) -> IpAddr {
+        self.policy_state.aliases.assigned(address)
+    }
+
+    /// Whether packets to an address go to many receivers: it is a multicast address, or the broadcast address of pods.
+    pub fn is_group_address(&self, address: IpAddr) -> bool {
+        let IpAddr::V4(ipv4) = address else { return address.is_multicast() };
+        let segments = self.networks().filter(|network| network.is_segment());
+        ipv4.is_multicast()
+            || ipv4.is_broadcast()
+            || segments.flat_map(|it| it.ranges()).any(|it| it.last() == address)
+    }
+
+    /// Returns how many groups [`World::allowed_connections`] leaves out.
+    pub fn groups_left_out(&self) -> u64 {
+        self.survey(groups_left_out)
+    }
+
     /// Returns who may talk to whom.
     pub fn allowed_connections(&self) -> Vec<GraphEdge> {
         let (edges, words) = self.survey(|survey| (edges(survey), words(&[survey])));
@@ -94,6 +128,7 @@ impl World {
         let Connection { protocol, client, server } = *connection;
         let (port, client_port) = (server.port(), client.port());
         let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
+        let flow = self.policy_state.aliases.evaluated(flow);
         let (told, _) = self.explain_policies(places, &flow);
         if told.verdict == Verdict::Deny {
             return told.decisive;

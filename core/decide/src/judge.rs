@@ -9,12 +9,14 @@ use tartan_api::kubernetes::{NamedPort as WrittenPort, PodObject};
 use tartan_api::label::{Labels, texts};
 use tartan_api::network::Network;
 use tartan_host::policy as rows;
-use tartan_model::{AttachmentKey, Endpoint, Name, NetworkName, NodeId, PodName, PolicyName};
+use tartan_model::{Attachment, AttachmentKey, Endpoint, Name, NetworkName, NodeId, PodName, PolicyName};
 use tartan_policy::form::{Direction, Endpoint as Known, NamedPort};
 use tartan_policy::{Changes, Engine, PeerTier, Rulebook};
 
+use crate::aliases::{Alias, AliasKind, Aliases};
 use crate::holder::Holder;
 use crate::hosts::Hosts;
+use crate::lower::link_local_of;
 use crate::objects::Shared;
 use crate::proxies::Proxies;
 use crate::{Condition, Effects, Record, Scope, World};
@@ -27,12 +29,15 @@ pub(crate) struct PolicyState {
     by_pod: BTreeMap<PodName, Vec<Holder>>,
     /// The ports of pods as the rulebook has them.
     ports: Shared<Arc<[NamedPort]>>,
+    pub(crate) aliases: Aliases,
     pub(crate) hosts: Hosts,
     pub(crate) proxies: Proxies,
     /// What people should know of their policies.
     pub(crate) remarks: Vec<Condition>,
     /// They may be others by now.
     pub(crate) are_remarks_stale: bool,
+    /// Whether the remarks were made for networks that need what older releases lack.
+    pub(crate) needed_protections: bool,
     /// The number of the epoch, from 0.
     epoch: u64,
     /// Something that was judged may be judged otherwise now.
@@ -119,6 +124,8 @@ impl World {
 
     /// The same of all interfaces: networks have changed.
     pub(crate) fn recompute_all_endpoints(&mut self) -> BTreeSet<Scope> {
+        let segments = self.networks.values().filter(|network| network.is_segment());
+        self.policy_state.book.set_segment(segments.flat_map(Network::ranges).collect());
         let nodes: Vec<NodeId> = self.published.keys().copied().chain([self.this]).collect();
         nodes.into_iter().flat_map(|node| self.recompute_node_endpoints(node)).collect()
     }
@@ -139,8 +146,32 @@ impl World {
         {
             self.note_proxy(key, known.as_ref());
         }
+        let aliases = known.as_ref().and_then(|known| self.aliases_of(holder, &known.addresses));
         let changes = self.policy_state.book.set_endpoint(holder, known);
-        self.note(changes)
+        let mut scopes = self.note(changes);
+        let PolicyState { book, aliases: all, stale, .. } = &mut self.policy_state;
+        let of_aliases = all.set(holder, aliases.unwrap_or_default(), book.engine());
+        *stale |= of_aliases.iter().any(|scope| matches!(scope, Scope::PeerSetEntry(..)));
+        scopes.extend(of_aliases);
+        scopes
+    }
+
+    /// The aliases of a pod; None unless it shares a bridge with pods of this node.
+    fn aliases_of(&self, holder: &Holder, addresses: &[IpAddr]) -> Option<Vec<Alias>> {
+        let Holder::Pod(node, key) = holder else { return None };
+        if *node == self.this {
+            let endpoint = &self.endpoints.get(&**key)?.endpoint;
+            return (endpoint.attachment == Attachment::Bridge)
+                .then(|| Alias::of_local(endpoint.mac, addresses));
+        }
+        let published = self.published.get(node)?.get(&**key)?;
+        let is_in_segment = self.networks.get(&published.network)?.is_segment();
+        published.mac.filter(|_| is_in_segment).map(|mac| Alias::of_remote(mac, addresses))
+    }
+
+    /// Whether policies evaluate the stray frames that reach a pod of this node.
+    pub(crate) fn is_receiver(&self, endpoint: &Endpoint) -> bool {
+        self.is_certain() && !self.policy_state.aliases.of(&Holder::pod(self.this, &endpoint.key)).is_empty()
     }
 
     fn note_pod(&mut self, holder: &Holder, pod: Option<PodName>) {
@@ -192,6 +223,8 @@ impl World {
     /// The scopes that changes are about.
     pub(crate) fn note(&mut self, changes: Changes<Holder>) -> BTreeSet<Scope> {
         let verdicts = changes.is_about_verdicts();
+        let PolicyState { book, aliases, .. } = &mut self.policy_state;
+        let of_aliases = aliases.follow(&changes, book.engine());
         let mut scopes = BTreeSet::new();
         for holder in changes.endpoints {
             match holder {
@@ -205,6 +238,7 @@ impl World {
         }
         // Of pods elsewhere only verdicts are to be seen here.
         self.policy_state.stale |= verdicts || !scopes.is_empty();
+        scopes.extend(of_aliases);
         scopes.extend(changes.address_sets.into_iter().map(Scope::AddressSet));
         scopes.extend(changes.identities.into_iter().map(Scope::Identity));
         scopes.extend(changes.peer_sets.into_iter().map(Scope::PeerSet));
@@ -220,6 +254,7 @@ impl World {
         let all = self.engine().everything();
         let mut scopes = BTreeSet::from([Scope::Policy]);
         scopes.extend(self.host_scopes());
+        scopes.extend(self.policy_state.aliases.scopes());
         scopes.extend(all.address_sets.into_iter().map(Scope::AddressSet));
         scopes.extend(all.identities.into_iter().map(Scope::Identity));
         scopes.extend(all.peer_sets.into_iter().map(Scope::PeerSet));
@@ -253,18 +288,28 @@ impl World {
             Scope::AddressSet(id) => self.address_set(*id).map(rows::PolicyRow::AddressSet),
             Scope::Identity(id) => self.identity(*id).map(rows::PolicyRow::Identity),
             Scope::PeerSet(id) => self.peer_set(*id).map(rows::PolicyRow::PeerSet),
-            Scope::PeerSetEntry(id, address) => self.engine().member(*id, *address).map(|judgement| {
-                let (set, address) = (rows::PeerSetId(*id), *address);
-                rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, judgement })
-            }),
-            Scope::RemotePod(address) => self.engine().far(*address).map(|identity| {
-                let (direction, address) = (Direction::Ingress, *address);
-                let identity = rows::IdentityId(identity);
-                rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about: String::new() })
-            }),
+            Scope::PeerSetEntry(id, address) => {
+                let of_alias = || self.policy_state.aliases.entry(*id, *address);
+                self.engine().member(*id, *address).or_else(of_alias).map(|judgement| {
+                    let (set, address) = (rows::PeerSetId(*id), *address);
+                    rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, judgement })
+                })
+            }
+            Scope::RemotePod(address) => return self.remote_rows(*address),
             Scope::Node | Scope::Network(_) | Scope::Peer(_) | Scope::Endpoint(_) => None,
         };
         row.into_iter().collect()
+    }
+
+    /// The rows of an address of a remote pod, which may be its link-local one.
+    fn remote_rows(&self, address: IpAddr) -> Vec<rows::PolicyRow> {
+        let alias = self.policy_state.aliases.remote(address);
+        let identities = self.engine().remote_identities(alias.map_or(address, |(_, assigned)| assigned));
+        let judged = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, identity)| {
+            let identity = rows::IdentityId(identity?);
+            Some(rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about: String::new() }))
+        });
+        judged.chain(alias.map(|(mac, _)| rows::PolicyRow::Station(mac))).collect()
     }
 
     /// The table, and what only links of this node need in it.
@@ -354,18 +399,31 @@ impl World {
         let about: String = endpoint.pod.to_string().chars().take(100).collect();
         let network = self.networks.get(&endpoint.network);
         let is_judged_to_node = network.is_some_and(Network::judges_egress_to_node);
-        let of_address = |address: &IpAddr| {
-            let address = *address;
-            let judged = identities.iter().map(move |(of, id)| (*of, rows::IdentityId(*id)));
-            let about = about.clone();
-            let judged = judged.map(move |(direction, identity)| {
-                rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about: about.clone() })
+        let is_isolated = !identities.is_empty();
+        let of_address = |address: IpAddr, directions: &[Direction]| {
+            let judged = identities.iter().filter(|(direction, _)| directions.contains(direction));
+            let judged = judged.map(|(direction, id)| {
+                let (direction, identity, about) = (*direction, rows::IdentityId(*id), about.clone());
+                rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about })
             });
-            let is_isolated = !identities.is_empty();
+            let is_judged_to_node = is_judged_to_node && directions.contains(&Direction::Egress);
             let own = rows::PolicyRow::Own(rows::Own { address, is_isolated, is_judged_to_node });
             judged.chain([own]).collect::<Vec<_>>()
         };
-        endpoint.addresses.iter().flat_map(of_address).collect()
+        let mut rows: Vec<_> =
+            endpoint.addresses.iter().flat_map(|it| of_address(*it, &Direction::ALL)).collect();
+        let aliases = self.policy_state.aliases.of(&holder);
+        for Alias { name, kind, .. } in aliases {
+            let is_tag = *kind == AliasKind::Receiver;
+            rows.extend(of_address(*name, if is_tag { &[Direction::Ingress] } else { &Direction::ALL }));
+        }
+        if !aliases.is_empty() {
+            rows.push(rows::PolicyRow::Station(endpoint.mac));
+        } else if identities.iter().any(|(direction, _)| *direction == Direction::Egress) {
+            // A routed pod only reaches its node from its link-local address.
+            rows.extend(of_address(link_local_of(endpoint.mac), &[Direction::Egress]));
+        }
+        rows
     }
 }
 

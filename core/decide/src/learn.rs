@@ -37,6 +37,11 @@ impl World {
                 self.index_names();
                 self.everything_if(changed)
             }
+            Update::GossipsAt(port) => {
+                self.gossip_port = Some(port);
+                self.note_own_hosts();
+                Effects::default()
+            }
             Update::LendsAddresses => {
                 let changed = !std::mem::replace(&mut self.lends_addresses, true);
                 self.everything_if(changed)
@@ -281,6 +286,10 @@ impl World {
             scopes.extend(self.claimants(&BTreeSet::from([mac]), &BTreeSet::new()));
             // Own pods name it if one there has their address.
             scopes.extend(self.twins_on(&id));
+        }
+        if old.into_iter().chain(node).any(|node| node.knows < KNOWN_KINDS) {
+            let segments = self.networks.values().filter(|network| network.is_segment());
+            scopes.extend(segments.map(|network| Scope::Network(network.name.clone())));
         }
         let told = |node: Option<&Node>| node.map(|node| node.unreachable.clone());
         if told(old) != told(node) {

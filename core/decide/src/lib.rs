@@ -1,6 +1,7 @@
 //! The one decision: what this node knows ([`World`]), how it comes to know it ([`World::apply`]), what follows
 //! from it ([`World::decide`]) and what that means for the kernel ([`lower`]).
 
+mod aliases;
 mod attach;
 mod bandwidth;
 mod bgp;

@@ -130,6 +130,8 @@ fn lower_way_out(node: &NodeChoice) -> Vec<Row> {
         rows.extend(all(&out.masquerade, ElementValue::Masquerade));
         rows.extend(all(&out.no_masquerade, ElementValue::NoMasquerade));
         rows.extend(all(&out.cross_network, ElementValue::CrossNetwork));
+        let encrypted = out.pods.iter().filter(|_| node.refuses_plain).copied();
+        rows.extend(encrypted.map(|range| element(TableFamily::Inet, ElementValue::EncryptedRange(range))));
     }
     rows
 }
@@ -333,7 +335,7 @@ fn next_hop(block: &Cidr, mac: Mac) -> IpAddr {
 }
 
 /// The link-local address that a host makes of its MAC address (RFC 4291, appendix A).
-fn link_local_of(mac: Mac) -> IpAddr {
+pub(crate) fn link_local_of(mac: Mac) -> IpAddr {
     let [a, b, c, d, e, f] = mac.bytes();
     let interface = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
     IpAddr::V6((0xfe80_u128 << 112 | u128::from(interface)).into())

@@ -17,8 +17,6 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 const ESP: u8 = 50;
 
-/// The port by which agents talk to each other.
-const AGENTS: u16 = 8474;
 /// The port of resolvers, which are asked by UDP and TCP (RFC 7766).
 const DNS: u16 = 53;
 
@@ -106,7 +104,7 @@ impl World {
         let sleeves = self.peers().map(|peer| peer.sleeve).chain([self.sleeve]).flatten();
         let tunnels = vxlan.into_iter().chain(sleeves.map(|end| end.port.get()));
         let mut all: BTreeSet<(u8, u16)> = tunnels.map(|port| (UDP, port)).collect();
-        all.extend([(TCP, AGENTS), (UDP, AGENTS)]);
+        all.extend(self.gossip_port.iter().flat_map(|port| [(TCP, port.get()), (UDP, port.get())]));
         let bgp = BGP.into_iter().filter(|_| self.bgp_speaker().is_some());
         all.extend(bgp.map(|(protocol, port)| (protocol.number(), port)));
         let all = all.into_iter().map(|(protocol, port)| (protocol, Some(port)));

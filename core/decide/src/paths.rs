@@ -209,6 +209,13 @@ impl World {
         if self.is_encrypted() { self.unencrypted(peer, Path::Sleeve, &[]) } else { None }
     }
 
+    /// Why packets to a peer travel in the clear, if encryption is preferred and they do.
+    pub fn sent_in_the_clear(&self, peer: &Node) -> Option<Reason> {
+        let is_plain =
+            self.encryption() == Encryption::Preferred && self.cipher(&peer.id, Path::Vxlan).is_none();
+        self.plain_reason(peer).filter(|_| is_plain)
+    }
+
     /// Why packets to a peer are dropped, if they have to be encrypted and the two have no keys.
     pub fn missing_keys(&self, peer: &NodeId) -> Option<Reason> {
         let peer = self.node(peer).filter(|_| self.encryption() == Encryption::Required)?;

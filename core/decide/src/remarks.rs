@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use tartan_api::network::Encryption;
 use tartan_api::object::ObjectKind;
-use tartan_model::{KNOWN_KINDS, Node, PolicyObjectKind};
+use tartan_model::{Attachment, KNOWN_KINDS, Node, PolicyObjectKind};
 use tartan_policy::Remark;
 
 use crate::objects::ENFORCED;
+use crate::segment::EVALUATES_STRAYS;
 use crate::{Condition, Names, Scope, World};
 
 impl World {
@@ -17,7 +19,10 @@ impl World {
 
     /// Looks at policies again, if something about them has changed.
     pub(crate) fn settle_remarks(&mut self) -> BTreeSet<Scope> {
-        if !std::mem::take(&mut self.policy_state.are_remarks_stale) {
+        // Networks decide whether older nodes lack something, and their changes do not mark the remarks.
+        let is_needed = self.needs_protections();
+        let is_other = std::mem::replace(&mut self.policy_state.needed_protections, is_needed) != is_needed;
+        if !std::mem::take(&mut self.policy_state.are_remarks_stale) && !is_other {
             return BTreeSet::new();
         }
         let is_meshed = self.has_service_mesh();
@@ -26,7 +31,10 @@ impl World {
         let without_link = self.policy_state.hosts.without_link.iter().cloned();
         let without_link = without_link.map(|endpoint| Condition::NoHostLink { endpoint });
         let others = self.too_much_for_hosts().into_iter().chain(self.lacking_kinds());
-        let others = others.chain(self.lacking_service_mesh()).chain(self.taken_sockets());
+        let others = others
+            .chain(self.lacking_service_mesh())
+            .chain(self.lacking_protections())
+            .chain(self.taken_sockets());
         let remarks: Vec<Condition> = written.chain(without_link).chain(others).collect();
         if remarks == self.policy_state.remarks {
             return BTreeSet::new();
@@ -50,6 +58,20 @@ impl World {
         let nodes = Names::of(nodes.map(|node| node.name.to_string()));
         let kinds = Names::of(kinds.iter().map(|kind| ObjectKind::Policy(*kind).to_string()));
         (nodes.count() > 0).then_some(Condition::LackingKinds { nodes, kinds })
+    }
+
+    /// Whether a network has policies for bridged pods, or requires encryption.
+    fn needs_protections(&self) -> bool {
+        let has_bridged_policy = self.networks().any(|it| it.policy && it.attachment == Attachment::Bridge);
+        has_bridged_policy || self.encryption() == Encryption::Required
+    }
+
+    /// The other nodes on which packets get past policies or encryption that this cluster uses.
+    fn lacking_protections(&self) -> Option<Condition> {
+        let is_needed = self.needs_protections();
+        let behind = self.peers().filter(|node| is_needed && node.knows < EVALUATES_STRAYS);
+        let nodes = Names::of(behind.map(|node| node.name.to_string()));
+        (nodes.count() > 0).then_some(Condition::LackingProtections { nodes })
     }
 
     /// The other nodes that let nothing pass which a proxy would judge.

@@ -20,6 +20,9 @@ use crate::{Condition, PeerStations, Phase, Scope, SegmentChoice, World};
 pub(crate) use claims::{Claimed, Claims};
 pub use loans::Loan;
 
+/// The first generation of agents that evaluate broadcast and multicast by the egress policies of remote senders.
+pub(crate) const EVALUATES_STRAYS: u32 = 3;
+
 /// A MAC address in the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Station<'a> {
@@ -198,7 +201,11 @@ impl World {
     /// A network's part in the segment, if it is one.
     pub(crate) fn segment_choice(&self, network: &Network) -> Option<SegmentChoice> {
         let has_sleeve = self.sleeve.is_some() && self.may_take_sleeve(network);
-        network.is_segment().then(|| SegmentChoice { pools: network.ranges().collect(), has_sleeve })
+        network.is_segment().then(|| {
+            let are_peers_able = self.peers().all(|peer| peer.knows >= EVALUATES_STRAYS);
+            let peers_evaluate_strays = network.policy && self.in_sync && are_peers_able;
+            SegmentChoice { pools: network.ranges().collect(), has_sleeve, peers_evaluate_strays }
+        })
     }
 
     /// What is reached at a peer in a network, if that is a segment.

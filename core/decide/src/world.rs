@@ -109,6 +109,8 @@ pub struct World {
     pub(crate) nodes_by_name: NodesByName,
     /// Whether nodes lend each other addresses.
     pub(crate) lends_addresses: bool,
+    /// The port of gossip, if the cluster is a mesh.
+    pub(crate) gossip_port: Option<tartan_model::Port>,
     /// The uplink as it was last seen with an address.
     pub(crate) uplink: Option<Uplink>,
     /// Why it is not there now, if it is not.
@@ -202,6 +204,7 @@ impl World {
             serves_names: false,
             nodes_by_name: NodesByName::new(),
             lends_addresses: false,
+            gossip_port: None,
             uplink: None,
             no_uplink: Some(NoUplink::Unseen),
             router_links: Vec::new(),

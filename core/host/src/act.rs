@@ -397,7 +397,7 @@ impl KernelState {
 
 /// Whether two pairs of ranges of one set share a pair of addresses, or two ports of the node are the same.
 fn overlap(one: &Element, other: &Element) -> bool {
-    use crate::ElementValue::{CrossNetwork, HostPort, Masquerade, NoMasquerade};
+    use crate::ElementValue::{CrossNetwork, EncryptedRange, HostPort, Masquerade, NoMasquerade, Receiver};
     match (&one.value, &other.value) {
         (
             HostPort { protocol, address, port, to },
@@ -409,6 +409,8 @@ fn overlap(one: &Element, other: &Element) -> bool {
         (Masquerade(a, b), Masquerade(c, d))
         | (NoMasquerade(a, b), NoMasquerade(c, d))
         | (CrossNetwork(a, b), CrossNetwork(c, d)) => a.overlaps(c) && b.overlaps(d),
+        (EncryptedRange(a), EncryptedRange(b)) => a.overlaps(b),
+        (Receiver(a, b, _), Receiver(c, d, _)) => (a, b) == (c, d),
         _ => false,
     }
 }

@@ -15,7 +15,7 @@ impl KernelState {
                 self.rows.insert(Row::Policy(row));
                 return Ok(());
             }
-            PolicyRow::AddressSet(_) | PolicyRow::Own(_) => Vec::new(),
+            PolicyRow::AddressSet(_) | PolicyRow::Own(_) | PolicyRow::Station(_) => Vec::new(),
             PolicyRow::PeerSet(remotes) => remotes.address_sets().map(PolicyKey::AddressSet).collect(),
             PolicyRow::PeerSetEntry(member) => vec![PolicyKey::PeerSet(member.set)],
             PolicyRow::Identity(identity) => remotes_of(identity).map(PolicyKey::PeerSet).collect(),

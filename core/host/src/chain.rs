@@ -15,6 +15,9 @@ pub const PRIORITY: i32 = -350;
 /// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
 pub(crate) const IPV4: &[u8] = &[2];
 pub(crate) const IPV6: &[u8] = &[10];
+/// `PACKET_BROADCAST` and `PACKET_MULTICAST` (linux/if_packet.h).
+pub(crate) const BROADCAST: &[u8] = &[1];
+pub(crate) const MULTICAST: &[u8] = &[2];
 pub(crate) const TCP: &[u8] = &[6];
 pub(crate) const UDP: &[u8] = &[17];
 

@@ -1,18 +1,54 @@
-//! Marks forwarded packets from and to pods, so that one rule in Docker's table can accept them.
+//! The chains that let pods' packets pass Docker's firewall, without opening Docker's own networks.
 //!
-//! No single rule of iptables matches "in or out by a link of ours". The mark is set in the hook `forward` and cleared in
-//! `postrouting`, before the packet leaves.
+//! One rule in Docker's table accepts packets by a mark, because no single iptables rule matches "in or out by a link of
+//! Tartan's". The mark is set in the hook `forward` and cleared in `postrouting`, before the packet leaves.
 
-use crate::chain::{DEVICES, PODS, PRIORITY, base, is};
-use crate::nftables::{BaseKind, Chain, Field, Hook, Statement};
+use std::collections::BTreeSet;
 
-/// The bit of the packet mark that forwarded packets get if they come in or go out by a link of Tartan's.
+use tartan_model::IfName;
+
+use crate::chain::{DEVICES, PODS, PRIORITY, base, chain, is};
+use crate::nftables::{BaseKind, Chain, Field, Hook, Rule, Statement};
+
+/// The bit of the packet mark that Tartan's rule in Docker's table accepts.
 pub const PASSING: u32 = 0x0200_0000;
 
-pub(crate) fn chains() -> [Chain; 2] {
-    let by_link = |field| [PODS, DEVICES].map(|prefix| vec![is(field, prefix), Statement::Mark(PASSING)]);
-    let marking = [Field::Iifname, Field::Oifname].into_iter().flat_map(by_link).collect();
-    let clearing = vec![vec![Statement::Marked(PASSING), Statement::Unmark(PASSING)]];
-    let base = |name, hook, rules| base(name, BaseKind::Filter, hook, PRIORITY, rules);
-    [base("passing", Hook::Forward, marking), base("passed", Hook::Postrouting, clearing)]
+/// The kind of a bridge, as `meta iifkind` has it.
+const BRIDGE: &[u8] = b"bridge\0";
+
+/// The facts about the host that the chains depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DockerHost {
+    /// Bridges that lead to other machines. All other bridges hold local containers or virtual machines.
+    pub uplink_bridges: BTreeSet<IfName>,
+}
+
+impl DockerHost {
+    pub(crate) fn chains(&self) -> Vec<Chain> {
+        let by_link =
+            |field, next| [PODS, DEVICES].map(|prefix| vec![is(field, prefix), Statement::Goto(next)]);
+        let marking = [by_link(Field::Iifname, "from_pods"), by_link(Field::Oifname, "to_pods")].concat();
+        let clearing = vec![vec![Statement::Marked(PASSING), Statement::Unmark(PASSING)]];
+        vec![
+            chain("from_pods", self.marking(Field::Oifname, Field::Oifkind)),
+            chain("to_pods", self.marking(Field::Iifname, Field::Iifkind)),
+            base("passing", BaseKind::Filter, Hook::Forward, PRIORITY, marking),
+            base("passed", BaseKind::Filter, Hook::Postrouting, PRIORITY, clearing),
+        ]
+    }
+
+    /// Marks a pod's packet unless its other link is a local bridge. The program that owns such a bridge decides what enters and
+    /// leaves it: Docker's rules for internal networks come after Tartan's rule.
+    fn marking(&self, name: Field, kind: Field) -> Vec<Rule> {
+        let passes = |link| vec![link, Statement::Mark(PASSING), Statement::Accept];
+        let uplinks = self.uplink_bridges.iter().map(|bridge| is_link(name, bridge));
+        let mut rules: Vec<Rule> = [is(name, DEVICES)].into_iter().chain(uplinks).map(passes).collect();
+        rules.extend([vec![is(kind, BRIDGE), Statement::Accept], vec![Statement::Mark(PASSING)]]);
+        rules
+    }
+}
+
+/// Matches the whole name of a link, not only a prefix.
+fn is_link(field: Field, link: &IfName) -> Statement {
+    Statement::Is(field, [link.as_str().as_bytes(), &[0]].concat().into())
 }

@@ -1,7 +1,7 @@
 //! Elements: what varies in our nftables.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::Serialize;
 use tartan_model::{Cidr, Family, IfName, Mac, Protocol, Vni};
@@ -58,15 +58,20 @@ pub enum ElementValue {
     EncryptedVxlan(u16, Vni),
     /// A pod of this node has this address of a segment over all nodes: no connection to it takes this node's address.
     LocalPod(IpAddr),
+    /// Pods have addresses in this range, and their packets must be encrypted on the underlay.
+    EncryptedRange(Cidr),
+    /// Stray frames of this family that leave by this port of a bridge get this tag ([`crate::receiver_tag`]).
+    Receiver(IfName, Family, Ipv4Addr),
 }
 
 impl ElementValue {
     /// The link that it is about.
     pub const fn link(&self) -> Option<&IfName> {
         match self {
-            ElementValue::Mac(link, _) | ElementValue::Source(link, ..) | ElementValue::Port(link) => {
-                Some(link)
-            }
+            ElementValue::Mac(link, _)
+            | ElementValue::Source(link, ..)
+            | ElementValue::Port(link)
+            | ElementValue::Receiver(link, ..) => Some(link),
             ElementValue::Node(_)
             | ElementValue::Tunnel(..)
             | ElementValue::Control(..)
@@ -75,13 +80,15 @@ impl ElementValue {
             | ElementValue::NoMasquerade(..)
             | ElementValue::CrossNetwork(..) => None,
             ElementValue::HostPort { .. } | ElementValue::Itself(_) => None,
-            ElementValue::EncryptedVxlan(..) | ElementValue::LocalPod(_) => None,
+            ElementValue::EncryptedVxlan(..)
+            | ElementValue::LocalPod(_)
+            | ElementValue::EncryptedRange(_) => None,
         }
     }
 
     /// Whether it says which packets have to be encrypted.
     pub const fn refuses_plain(&self) -> bool {
-        matches!(self, ElementValue::EncryptedVxlan(..))
+        matches!(self, ElementValue::EncryptedVxlan(..) | ElementValue::EncryptedRange(_))
     }
 
     /// The set that it belongs to.
@@ -108,11 +115,14 @@ impl ElementValue {
             ElementValue::EncryptedVxlan(..) => "encrypted_vnis",
             ElementValue::LocalPod(IpAddr::V4(_)) => "local_ipv4",
             ElementValue::LocalPod(IpAddr::V6(_)) => "local_ipv6",
+            ElementValue::EncryptedRange(range) => by_family(range, ["pods_ipv4", "pods_ipv6"]),
+            ElementValue::Receiver(_, Family::Ipv4, _) => "receivers_ipv4",
+            ElementValue::Receiver(_, Family::Ipv6, _) => "receivers_ipv6",
         }
     }
 
     /// Whether the kernel refuses it beside another element of its set that shares something with it: a pair of addresses, or
-    /// a port of the node.
+    /// the key of a map.
     pub const fn is_exclusive(&self) -> bool {
         matches!(
             self,
@@ -120,6 +130,8 @@ impl ElementValue {
                 | ElementValue::NoMasquerade(..)
                 | ElementValue::CrossNetwork(..)
                 | ElementValue::HostPort { .. }
+                | ElementValue::EncryptedRange(_)
+                | ElementValue::Receiver(..)
         )
     }
 }
@@ -155,6 +167,8 @@ impl fmt::Display for Element {
                 write!(f, "{protocol} . {port} : {} . {}", to.ip(), to.port())
             }
             ElementValue::Itself(address) => write!(f, "{address} . {address}"),
+            ElementValue::EncryptedRange(range) => write!(f, "{range} . {range}"),
+            ElementValue::Receiver(link, _, tag) => write!(f, "{link} : {tag}"),
         }
     }
 }

@@ -5,12 +5,12 @@
 
 use serde::Serialize;
 
-use crate::chain::{DEVICES, IPV4, IPV6, PODS, PRIORITY, TCP, UDP, chain, is};
+use crate::chain::{BROADCAST, DEVICES, IPV4, IPV6, MULTICAST, PODS, PRIORITY, TCP, UDP, chain, is};
 use crate::nftables::{
     Base, BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement, Table, TableFamily,
 };
 use crate::reason::{Reason, deny, reasons};
-use crate::{docker, host_ports, plain, way_out};
+use crate::{DockerHost, host_ports, plain, strays, way_out};
 
 /// The name of our tables.
 pub const TABLE: &str = "tartan";
@@ -23,9 +23,6 @@ const SEEN: u32 = 0x0100_0000;
 /// -1, on newer kernels 0): at one place whoever registered last goes first.
 const SHOWN: i32 = 1;
 
-/// PACKET_BROADCAST and PACKET_MULTICAST (linux/if_packet.h).
-const BROADCAST: &[u8] = &[1];
-const MULTICAST: &[u8] = &[2];
 const ICMP: &[u8] = &[1];
 const ICMPV6: &[u8] = &[58];
 
@@ -43,16 +40,19 @@ pub struct Parts {
 }
 
 /// The whole ruleset, with some of its parts. Where programs guard routed pods and the node (`io/bpf`), they go by the same
-/// elements, and no packet passes chains for it. `refuses_plain` adds the chains that drop plain packets, and `beside_docker`
-/// those that mark packets for the rule in Docker's chain.
-pub fn ruleset(parts: Parts, refuses_plain: bool, by_programs: bool, beside_docker: bool) -> [Table; 3] {
+/// elements, and no packet passes chains for it. `refuses_plain` adds the chains that drop plain packets, and `docker` those
+/// that are needed beside Docker.
+pub fn ruleset(
+    parts: Parts,
+    refuses_plain: bool,
+    by_programs: bool,
+    docker: Option<&DockerHost>,
+) -> [Table; 3] {
     let mut inet = inet(parts, by_programs);
     if refuses_plain {
-        inet.chains.extend(plain::chains());
+        inet.chains.extend(plain::chains(parts.masquerade));
     }
-    if beside_docker {
-        inet.chains.extend(docker::chains());
-    }
+    inet.chains.extend(docker.into_iter().flat_map(DockerHost::chains));
     [bridge(parts), arp(), inet]
 }
 
@@ -90,10 +90,12 @@ fn bridge(parts: Parts) -> Table {
     let for_many = |kind: &'static [u8]| vec![is(Field::PacketType, kind), Statement::Goto("echo")];
     chains.push(base("echoes", Hook::Forward, vec![for_many(BROADCAST), for_many(MULTICAST)]));
     if parts.judged {
+        chains.push(strays::chain());
         chains.extend(unjudged());
     }
     let mut sets = pod_sets();
     sets.push(set("ports", &[KeyType::IfName, KeyType::IfName]));
+    sets.extend(strays::sets());
     table(TableFamily::Bridge, sets, chains)
 }
 
@@ -154,7 +156,7 @@ fn inet(parts: Parts, by_programs: bool) -> Table {
     sets.push(set("vnis", &[KeyType::Port, KeyType::Vni]));
     sets.extend(way_out::sets());
     sets.extend(host_ports::sets());
-    sets.push(set("encrypted_vnis", &[KeyType::Port, KeyType::Vni]));
+    sets.extend(plain::sets());
     table(TableFamily::Inet, sets, chains)
 }
 
@@ -168,6 +170,7 @@ fn unjudged() -> [Chain; 2] {
     let from_each = |ports| [from(ports, &[0x08, 0x00]), from(ports, &[0x86, 0xdd])];
     let frames = base("frames", Hook::Forward, [PODS, DEVICES].map(from_each).concat());
     let rules = vec![
+        strays::untag(),
         vec![Statement::Marked(SEEN), Statement::Unmark(SEEN), Statement::Accept],
         vec![Statement::Drop],
     ];

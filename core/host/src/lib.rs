@@ -28,6 +28,7 @@ mod route;
 mod row;
 mod rows;
 mod step;
+mod strays;
 mod way_out;
 mod xfrm;
 
@@ -35,7 +36,7 @@ pub use chain::PRIORITY;
 pub use datapath::DatapathSetup;
 pub use denial::{Connection, Denial};
 pub use diff::{diff, diff_keys};
-pub use docker::PASSING;
+pub use docker::{DockerHost, PASSING};
 pub use element::{Element, ElementValue};
 pub use esp::{EspDirection, EspPeer, LINGER};
 pub use firewall::{ForeignChain, ForeignRule, Obstacle, Test, Verdict, obstacles};
@@ -51,5 +52,6 @@ pub use row::{
 };
 pub use rows::{Keyed, Rows};
 pub use step::{Step, StepError};
+pub use strays::{STRAY, TUNNEL_TAG, receiver_tag};
 pub use tartan_model::Protocol;
 pub use xfrm::{EspKey, XFRM_REQID, XfrmKey, XfrmPolicy, XfrmRow, XfrmState};

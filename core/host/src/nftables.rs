@@ -159,10 +159,19 @@ pub enum Statement {
     Goto(&'static str),
     /// The packet's mark has one of these bits.
     Marked(u32),
+    /// The packet's mark has none of these bits.
+    Unmarked(u32),
     /// It gets them.
     Mark(u32),
     /// It loses them.
     Unmark(u32),
+    /// Sets the packet's priority to the value that a map of the same table has for these fields. Without such an element, the
+    /// rule does not match.
+    SetPriority(&'static str, Vec<Field>),
+    /// Sets the packet's priority to 0.
+    ClearPriority,
+    /// The packet's connection has not been answered yet.
+    IsNew,
     /// Connection tracking does not see the packet.
     Notrack,
     /// The connection takes the address of the interface that it leaves by, and a source port (or ICMP identifier) by
@@ -186,6 +195,18 @@ pub enum Field {
     Iifname,
     /// The name of the interface that it goes out by.
     Oifname,
+    /// The index of the interface that it came in by; 0 for a packet of this host.
+    Iif,
+    /// The kind of the interface that it came in by, such as `bridge`. No rule about it matches a physical interface.
+    Iifkind,
+    /// The kind of the interface that it goes out by.
+    Oifkind,
+    /// The packet's priority (`skb->priority`).
+    Priority,
+    /// The IPv4 next hop of its route.
+    Ipv4NextHop,
+    /// The IPv6 next hop of its route.
+    Ipv6NextHop,
     /// IPv4 or IPv6 (`NFPROTO_`), in `inet` tables.
     Nfproto,
     /// The protocol above IP, behind all extension headers.
@@ -194,6 +215,8 @@ pub enum Field {
     PacketType,
     /// The frame's source.
     EtherSource,
+    /// The frame's destination.
+    EtherDestination,
     /// The frame's type as it stands in the header: 0x8100 for a frame with a VLAN tag.
     EtherType,
     /// IPv4 source.

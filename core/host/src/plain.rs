@@ -1,32 +1,143 @@
-//! Plain packets between nodes: the chains of the ruleset that drop them where a network requires encryption.
+//! The chains that drop plain packets of pods on the underlay, where a network requires encryption.
 //!
-//! Policies of IPsec cannot do this: another program may flush them, and then packets leave unencrypted. Here they are
-//! dropped, also while there are no keys and while no agent runs.
+//! Such a packet can cross the underlay in two forms. As it is, it has pods' addresses on a link that is not Tartan's, whichever
+//! route has led it there. Inside VXLAN, only IPsec can protect it. The sleeve refuses plain packets by itself.
+//!
+//! IPsec policies cannot do this: another program may flush them, and then packets leave unencrypted. These chains also hold
+//! while there are no keys and while no agent runs.
 
-use crate::chain::{PRIORITY, UDP, base, chain, is};
-use crate::nftables::{BaseKind, Chain, Field, Hook, Rule, Statement};
+use crate::chain::{DEVICES, IPV4, IPV6, PODS, PRIORITY, UDP, base, chain, is};
+use crate::nftables::{BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement};
 use crate::reason::{Reason, deny};
 
-/// The chain that tells that plain packets are refused.
+/// The chain whose presence shows that plain packets are refused.
 const PLAIN: &str = "plain_out";
+/// The chain that counts and drops a packet by the link that it would leave by.
+const DENY_OUT: &str = "deny_plain_out";
+/// The prefixes of the links that do not lead to the underlay.
+const INSIDE: [&[u8]; 3] = [PODS, DEVICES, b"lo\0"];
+
+/// The sets and header fields of an address family.
+struct Family {
+    number: &'static [u8],
+    pods: &'static str,
+    masquerade: &'static str,
+    kept: &'static str,
+    source: Field,
+    destination: Field,
+}
+
+const FAMILIES: [Family; 2] = [
+    Family {
+        number: IPV4,
+        pods: "pods_ipv4",
+        masquerade: "masquerade_ipv4",
+        kept: "kept_ipv4",
+        source: Field::Ipv4Source,
+        destination: Field::Ipv4Destination,
+    },
+    Family {
+        number: IPV6,
+        pods: "pods_ipv6",
+        masquerade: "masquerade_ipv6",
+        kept: "kept_ipv6",
+        source: Field::Ipv6Source,
+        destination: Field::Ipv6Destination,
+    },
+];
 
 /// Whether the chains are among these names.
 pub fn refuses_plain<'a>(chains: impl IntoIterator<Item = &'a str>) -> bool {
     chains.into_iter().any(|chain| chain == PLAIN)
 }
 
-/// The chains for what leaves and for what comes in. The output hook sees a packet before IPsec encrypts it, and the input
-/// hook sees it again after IPsec has decrypted it.
-pub(crate) fn chains() -> [Chain; 3] {
-    let denied_out = vec![vec![Statement::Count(Reason::Plain.set(), Field::Oifname)], vec![Statement::Drop]];
-    let base = |name, hook, rules| base(name, BaseKind::Filter, hook, PRIORITY, rules);
+/// The sets of the chains. Each range of pods is paired with itself, as all ranges in this table are pairs.
+pub(crate) fn sets() -> [Set; 3] {
+    let ranges = |name, part: KeyType| Set { name, key: vec![part, part], holds: Holds::Ranges };
     [
-        chain("deny_plain_out", denied_out),
-        base(PLAIN, Hook::Output, refusing(Field::WillBeEncrypted, Statement::Goto("deny_plain_out"))),
-        base("plain_in", Hook::Input, refusing(Field::WasDecrypted, deny(Reason::Plain))),
+        Set { name: "encrypted_vnis", key: vec![KeyType::Port, KeyType::Vni], holds: Holds::Keys },
+        ranges("pods_ipv4", KeyType::Ipv4),
+        ranges("pods_ipv6", KeyType::Ipv6),
     ]
 }
 
+/// The chains for both directions. The output hook sees a VXLAN packet before IPsec encrypts it, and the input hook sees it again
+/// after IPsec has decrypted it. `masquerades` says whether some network masquerades, so that connections are tracked anyway.
+pub(crate) fn chains(masquerades: bool) -> [Chain; 5] {
+    let denied_out = vec![vec![Statement::Count(Reason::Plain.set(), Field::Oifname)], vec![Statement::Drop]];
+    let base = |name, hook, rules| base(name, BaseKind::Filter, hook, PRIORITY, rules);
+    let mut input: Vec<Rule> = FAMILIES.iter().filter(|_| masquerades).map(Family::not_masqueraded).collect();
+    input.extend(refusing(Field::WasDecrypted, deny(Reason::Plain)));
+    [
+        chain(DENY_OUT, denied_out),
+        base("plain_pods_in", Hook::Prerouting, arriving()),
+        base("plain_pods_out", Hook::Postrouting, leaving()),
+        base(PLAIN, Hook::Output, refusing(Field::WillBeEncrypted, Statement::Goto(DENY_OUT))),
+        base("plain_in", Hook::Input, input),
+    ]
+}
+
+/// Drops packets between pods that arrive from the underlay, before they can change the state of a tracked connection.
+fn arriving() -> Vec<Rule> {
+    let inside = INSIDE.map(|link| vec![is(Field::Iifname, link), Statement::Accept]);
+    let between_pods = FAMILIES.iter().map(|family| {
+        let (from, to) = (family.is_pod(family.source), family.is_pod(family.destination));
+        vec![is(Field::Nfproto, family.number), from, to, deny(Reason::Plain)]
+    });
+    inside.into_iter().chain(between_pods).collect()
+}
+
+/// Drops what the node would forward from the underlay with a pod's source address, and what it would send there from pod to pod.
+/// Here destinations are translated already (Services, host ports), and sources are not yet.
+fn leaving() -> Vec<Rule> {
+    let mut rules: Vec<Rule> = Vec::new();
+    for family in &FAMILIES {
+        let is_other = Statement::NotIn(family.pods, vec![family.source; 2]);
+        rules.push(vec![is(Field::Nfproto, family.number), is_other, Statement::Accept]);
+    }
+    let is_forwarded = Statement::Not(Field::Iif, [0; 4].as_slice().into());
+    rules.push(
+        [is_forwarded].into_iter().chain(is_underlay(Field::Iifname)).chain([deny(Reason::Plain)]).collect(),
+    );
+    for family in &FAMILIES {
+        let to_pod = [is(Field::Nfproto, family.number), family.is_pod(family.destination)];
+        rules.push(
+            is_underlay(Field::Oifname)
+                .into_iter()
+                .chain(to_pod)
+                .chain([Statement::Goto(DENY_OUT)])
+                .collect(),
+        );
+    }
+    rules
+}
+
+fn is_underlay(link: Field) -> [Statement; 3] {
+    INSIDE.map(|prefix| Statement::Not(link, prefix.into()))
+}
+
+impl Family {
+    fn is_pod(&self, address: Field) -> Statement {
+        Statement::In(self.pods, vec![address; 2])
+    }
+
+    /// Drops a new connection to this node with a pod's address that the pod's own node would have masqueraded: it is forged.
+    fn not_masqueraded(&self) -> Rule {
+        let pair = || vec![self.source, self.destination];
+        let mut rule = vec![Statement::IsNew];
+        rule.extend(is_underlay(Field::Iifname));
+        rule.extend([
+            is(Field::Nfproto, self.number),
+            self.is_pod(self.source),
+            Statement::In(self.masquerade, pair()),
+            Statement::NotIn(self.kept, pair()),
+            deny(Reason::Plain),
+        ]);
+        rule
+    }
+}
+
+/// Drops VXLAN packets of Tartan's networks that IPsec does not protect.
 fn refusing(by_ipsec: Field, refuse: Statement) -> Vec<Rule> {
     let vni = || vec![Field::DestinationPort, Field::Vni];
     vec![

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tartan_model::{Cidr, IfName};
+use tartan_model::{Cidr, IfName, Mac};
 pub use tartan_model::{Direction, Judgement, Stage};
 
 pub use hosts::{HostJudged, Open};
@@ -113,6 +113,8 @@ pub enum PolicyRow {
     Judged(Judged),
     /// An address of a local pod.
     Own(Own),
+    /// The MAC address of a bridged pod whose policies this table has. Stray frames of other senders are dropped.
+    Station(Mac),
     /// A link of the node, or all others, at a stage in a direction.
     HostJudged(HostJudged),
     /// Connections of the node that pass whatever policies say.
@@ -194,7 +196,7 @@ pub struct Identity {
     pub otherwise: PeerSetId,
     /// A word for people: the policies. At most 100 bytes.
     pub about: String,
-    /// It is of pods of other nodes: only what comes from local pods is judged by it.
+    /// It belongs to pods of other nodes. For ingress it evaluates only what local pods send, and for egress only stray frames.
     pub is_remote: bool,
 }
 
@@ -261,6 +263,8 @@ pub enum PolicyKey {
     Judged(IpAddr, Direction),
     /// By address.
     Own(IpAddr),
+    /// By MAC address.
+    Station(Mac),
     /// By stage, direction and link, behind whose name come zeros; only zeros are all others.
     HostJudged(Stage, Direction, [u8; IfName::MAX]),
     /// By all that it is.
@@ -278,6 +282,7 @@ impl PolicyRow {
             PolicyRow::Identity(row) => PolicyKey::Identity(row.id),
             PolicyRow::Judged(row) => PolicyKey::Judged(row.address, row.direction),
             PolicyRow::Own(row) => PolicyKey::Own(row.address),
+            PolicyRow::Station(mac) => PolicyKey::Station(*mac),
             PolicyRow::HostJudged(row) => row.key(),
             PolicyRow::Open(Open { direction, peers, protocol, port }) => {
                 PolicyKey::Open(*direction, *peers, *protocol, *port)
@@ -317,6 +322,7 @@ impl fmt::Display for PolicyRow {
                 write!(f, "policy own {}{}", row.address, if row.is_isolated { " isolated" } else { "" })?;
                 write!(f, "{}", if row.is_judged_to_node { " also towards its node" } else { "" })
             }
+            PolicyRow::Station(mac) => write!(f, "policy station {mac}"),
             PolicyRow::HostJudged(row) => row.fmt(f),
             PolicyRow::Open(row) => row.fmt(f),
         }

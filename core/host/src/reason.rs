@@ -34,7 +34,7 @@ pub enum Reason {
     Other,
     /// From one network to another.
     Across,
-    /// A tunnel packet that is not encrypted and has to be.
+    /// A pod's packet on the underlay that is not encrypted and has to be.
     Plain,
 }
 

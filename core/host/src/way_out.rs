@@ -48,7 +48,16 @@ pub(crate) fn masquerade() -> Vec<Chain> {
             Statement::Goto("leave"),
         ]
     };
+    // Bridged frames come here, too, such as those to 255.255.255.255, and their receivers' policies need the real sender. They
+    // leave by a device of Tartan's, from a pod and to no pod. Only a pod's address is in the set when it is paired with itself.
+    let is_bridged = |set, family, source, destination| {
+        let (from_pod, to_no_pod) =
+            (Statement::In(set, vec![source; 2]), Statement::NotIn(set, vec![destination; 2]));
+        vec![is(Field::Oifname, DEVICES), is(Field::Nfproto, family), from_pod, to_no_pod, Statement::Accept]
+    };
     let out = vec![
+        is_bridged("masquerade_ipv4", IPV4, Field::Ipv4Source, Field::Ipv4Destination),
+        is_bridged("masquerade_ipv6", IPV6, Field::Ipv6Source, Field::Ipv6Destination),
         leaves(["masquerade_ipv4", "kept_ipv4", "local_ipv4"], IPV4, ipv4, Field::Ipv4Destination),
         leaves(["masquerade_ipv6", "kept_ipv6", "local_ipv6"], IPV6, ipv6, Field::Ipv6Destination),
     ];

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use crate::env::{Sender, pause};
+use tartan_model::NodeId;
+
+use crate::env::{Sender, Writes, pause};
 use crate::life::Peer;
 use crate::mesh::Mesh;
 use crate::wire::Message;
@@ -49,7 +51,7 @@ impl Mesh {
         let number = self.env.random.number();
         let (answers, until) = (BTreeMap::new(), now + PATIENCE);
         self.barriers.own.insert(number, Barrier { ticket, members, answers, tries: 0, due: now, until });
-        self.env.report(Output::BarrierAsked(number));
+        self.ask_agent(number);
     }
 
     /// Ends the barriers that everybody has answered, and asks the others again.
@@ -61,7 +63,7 @@ impl Mesh {
         let living: BTreeSet<Peer> = self.members.living().chain([self.me]).collect();
         let mut open = BTreeMap::new();
         for (number, mut barrier) in mem::take(&mut self.barriers.own) {
-            // Who has died meanwhile has no kernel to wait for.
+            // A member that has died meanwhile is not waited for. The outcome names it.
             let missing = barrier.members.iter().filter(|peer| !barrier.answers.contains_key(*peer));
             let missing: Vec<Peer> = missing.filter(|peer| living.contains(*peer)).copied().collect();
             if missing.is_empty() || barrier.until <= now {
@@ -93,7 +95,10 @@ impl Mesh {
         let silence =
             |peer: &Peer| format!("{}: it has not answered within {} s", name(peer), PATIENCE.as_secs());
         let late: Vec<String> = unsettled.chain(missing.iter().map(silence)).collect();
-        if late.is_empty() { Answer::Done } else { Answer::Unsettled(late) }
+        let is_absent = |peer: &Peer| !barrier.answers.contains_key(peer) && !missing.contains(peer);
+        let absent = self.ring.table.lives().iter().filter(|(peer, _)| is_absent(peer));
+        let absent: Vec<NodeId> = absent.map(|(_, life)| life.node).collect();
+        if late.is_empty() && absent.is_empty() { Answer::Done } else { Answer::Unsettled { late, absent } }
     }
 
     /// Another node asks.
@@ -107,8 +112,14 @@ impl Mesh {
             // It is asked again when it has them.
             self.comparisons.hurry(from.peer, now);
         } else if self.barriers.asked.insert(number, from).is_none() {
-            self.env.report(Output::BarrierAsked(number));
+            self.ask_agent(number);
         }
+    }
+
+    /// Asks the agent once the objects are written: what it confirms must still be in force after its restart.
+    fn ask_agent(&mut self, number: u64) {
+        self.env.write(Writes::Now);
+        self.env.report(Output::BarrierAsked(number));
     }
 
     /// The agent answers.

@@ -1,7 +1,7 @@
 //! Comparing: two nodes whose hashes differ find out in what, and give each other what they lack.
 //!
 //! A newcomer gets everything at once. So does a node that was away for longer than deletions are remembered: it takes the
-//! others' view before it tells anything.
+//! others' view before it tells anything, and keeps only the objects that they may never have seen.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +24,8 @@ const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 /// How long a node that was away looks for one that was not. If all were away, those that ran alone begin, and others follow.
 const SEARCH: Moment = Moment::from_secs(30);
 const SEARCH_AFTER_START: Moment = Moment::from_secs(60);
+/// How long a member that has come back may take to exchange everything with the others.
+const CATCHING_UP: Moment = Moment::from_secs(120);
 
 /// What this node has compared.
 #[derive(Debug, Default)]
@@ -35,6 +37,8 @@ pub(crate) struct Comparisons {
     has_met: bool,
     due: Option<(Moment, Peer)>,
     last: Option<Moment>,
+    /// When a member last came back, or was heard for the first time.
+    last_arrival: Option<Moment>,
 }
 
 /// This node was away for too long to know what was deleted.
@@ -50,6 +54,17 @@ impl Comparisons {
     /// Whether this node knows everything that it should, and may tell others.
     pub(crate) fn is_current(&self) -> bool {
         self.is_synced && self.absence.is_none()
+    }
+
+    /// Whether every member that lives has had the time to compare with the others.
+    pub(crate) fn is_steady(&self, now: Moment) -> bool {
+        self.is_current() && self.last_arrival.is_none_or(|arrival| arrival + CATCHING_UP <= now)
+    }
+
+    /// Compares soon with a member that has come back.
+    pub(crate) fn greet(&mut self, peer: Peer, now: Moment) {
+        self.last_arrival = Some(now);
+        self.plan(peer, now);
     }
 
     /// Compares with a member soon.
@@ -220,7 +235,7 @@ impl Mesh {
                 // It has nothing in the others.
                 taken.extend((0..=u8::MAX).filter(|bucket| !absence.taken.contains(bucket)));
             }
-            self.records.remove_unknown(&taken, &keys, self.own.node, &mut self.env);
+            self.records.remove_unknown(&taken, &keys, self.own.node, self.shared.ms, &mut self.env);
             absence.taken.extend(taken);
         }
         if is_all {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_model::{NetworkName, NodeName};
+use tartan_model::{NetworkName, NodeId, NodeName};
 use thiserror::Error;
 
 /// What a mesh takes in. A ticket is any number that the agent knows the answer by.
@@ -144,8 +144,13 @@ pub enum Answer {
     Number(u16),
     /// It is done.
     Done,
-    /// Some nodes have not everything in their kernels, and why.
-    Unsettled(Vec<String>),
+    /// Some members have not confirmed that their kernels have every object.
+    Unsettled {
+        /// The members that are alive, each with its reason.
+        late: Vec<String>,
+        /// The members that count as dead.
+        absent: Vec<NodeId>,
+    },
 }
 
 /// Why nothing came of an input, in words for people.

@@ -36,6 +36,7 @@ use tartan_model::{NodeId, NodeName};
 pub use exchange::{Answer, Drops, Input, Output, Refusal};
 pub use members::MemberState;
 pub use mesh::Mesh;
+pub use records::SAVED as SAVED_RECORDS;
 pub use saved::SavedError;
 pub use seal::Sealer;
 pub use status::{MemberStatus, Note, Status};

@@ -16,7 +16,7 @@ use crate::ring::message::Place;
 use crate::ring::table::Table;
 use crate::ring::{Claim, Ring};
 use crate::rumor::LISTENERS;
-use crate::saved::{Entries, Heard, Saved, encode};
+use crate::saved::{Entries, Heard, Saved, Shared, encode};
 use crate::wire::{Changes, Message, Parts};
 use crate::{Charter, Drops, Input, Moment, Now, Output, Own, SavedError, Start};
 
@@ -42,6 +42,9 @@ pub struct Mesh {
     pub(crate) comparisons: Comparisons,
     pub(crate) barriers: Barriers,
     pub(crate) heard: Heard,
+    pub(crate) shared: Shared,
+    /// The disk refuses writes, so this node sends nothing about address blocks.
+    pub(crate) is_disk_failing: bool,
     pub(crate) parts: Parts,
     contacts: Vec<SocketAddr>,
     /// When members, and contacts, are called next.
@@ -66,12 +69,13 @@ impl Mesh {
         let mut env = Env::new(seed, now);
         let (mut records, mut entries) = (Records::default(), Entries::new());
         let (mut contacts, mut heard) = (Vec::new(), Heard { ms: now.wall_ms });
+        let mut shared = Shared::as_of(now.wall_ms);
         let (charter, ring) = match start {
             Start::Found(charter) => (charter, Ring::found(own.clone(), &mut env)),
             Start::Join(charter) => (charter, Ring::join(own.clone(), &mut env)),
             Start::Resume { entries, is_same_boot } => {
                 let saved = Saved::read(&entries)?;
-                (contacts, heard) = (saved.contacts, saved.heard);
+                (contacts, heard, shared) = (saved.contacts, saved.heard, saved.shared);
                 records.load(saved.versions);
                 let mut table = Table::default();
                 table.load(saved.facts, now.moment);
@@ -82,6 +86,7 @@ impl Mesh {
         };
         entries.push(("charter".into(), Some(encode(&charter))));
         entries.push(("heard".into(), Some(encode(&heard))));
+        entries.push(("shared".into(), Some(encode(&shared))));
         let (me, introduction) = (Peer::of(&own.name), (!contacts.is_empty()).then_some(now.moment));
         let members = Members::new(me, ring.run().ms, ring.revivals().wrapping_add(1), env.random.bytes());
         env.rumors.is_quiet = !ring.knows_all();
@@ -96,6 +101,8 @@ impl Mesh {
             comparisons: Comparisons::default(),
             barriers: Barriers::default(),
             heard,
+            shared,
+            is_disk_failing: false,
             parts: Parts::default(),
             contacts,
             call: None,
@@ -212,6 +219,17 @@ impl Mesh {
         self.records.below(prefix)
     }
 
+    /// The value of a record.
+    pub fn record(&self, key: &str) -> Option<&[u8]> {
+        self.records.get(key)
+    }
+
+    /// Tells the mesh whether the disk refuses its writes. While it does, the mesh sends only messages that remain true if those
+    /// writes are lost, so later [`Output::Send`]s need not wait for the disk.
+    pub fn set_disk_failing(&mut self, is_failing: bool) {
+        self.is_disk_failing = is_failing;
+    }
+
     /// The node that has a number, as far as this one knows.
     pub fn holder(&self, number: u16) -> Option<NodeId> {
         self.ring.holder(number)
@@ -238,7 +256,7 @@ impl Mesh {
         self.members.set_run(self.ring.run().ms, now);
         self.members.advance(now);
         for arrival in self.members.take_arrivals() {
-            self.comparisons.plan(arrival, now.moment);
+            self.comparisons.greet(arrival, now.moment);
         }
         self.call_others();
         self.advance_comparison();
@@ -307,8 +325,16 @@ impl Mesh {
     fn clean(&mut self) {
         let now = self.env.now;
         self.cleaning = next_cleaning(now);
-        self.records.clean(&self.env);
         let lives = self.ring.table.lives();
+        let are_all_alive = lives.keys().all(|peer| *peer == self.me || self.members.answers(*peer));
+        // A member that came back a moment ago may not have compared yet.
+        if are_all_alive && self.comparisons.is_steady(now.moment) {
+            self.shared = Shared::as_of(now.wall_ms);
+            self.entries.push(("shared".into(), Some(encode(&self.shared))));
+        } else {
+            self.records.renew_deletions(now.wall_ms);
+        }
+        self.records.clean(&self.env);
         self.members.clean(|peer| lives.contains_key(peer), now);
         self.entries.push(("heard".into(), Some(encode(&self.heard))));
         self.save.get_or_insert(now.moment);

@@ -8,7 +8,7 @@ use crate::life::Peer;
 use crate::mesh::Mesh;
 use crate::ring::message::RingMessage;
 use crate::saved::encode;
-use crate::wire::{Envelope, Message};
+use crate::wire::{Changes, Envelope, Message};
 use crate::{Moment, Output};
 
 /// What is heard is written together with more of it.
@@ -132,8 +132,12 @@ impl Mesh {
         self.write(writes);
         for step in steps {
             match step {
-                Step::Tell { to, message, is_relayed } => self.post(&to, message, is_relayed),
+                Step::Tell { to, message, is_relayed } => {
+                    let Some(message) = self.sendable(message) else { continue };
+                    self.post(&to, message, is_relayed);
+                }
                 Step::Call(address, message) => {
+                    let Some(message) = self.sendable(message) else { continue };
                     let packed = self.envelope(message).pack(self.env.random.number());
                     self.outputs.extend(packed.into_iter().map(|bytes| Output::Send(address, bytes)));
                 }
@@ -145,6 +149,19 @@ impl Mesh {
             for (peer, bytes) in messages {
                 self.post(&[peer], Message::Swim { state, bytes }, false);
             }
+        }
+    }
+
+    /// The part of a message that may be sent now. A node that promised an address block and then lost that promise with its
+    /// unwritten state could hand the block out twice.
+    fn sendable(&self, message: Message) -> Option<Message> {
+        match message {
+            message if !self.is_disk_failing => Some(message),
+            Message::Ring(_) | Message::Contents { .. } => None,
+            Message::Push(Changes { records, .. }) => {
+                (!records.is_empty()).then(|| Message::Push(Changes { records, ..Changes::default() }))
+            }
+            message => Some(message),
         }
     }
 

@@ -22,8 +22,10 @@ const ENTRIES: [&str; 3] = ["node/", BLOCKS, "endpoint/"];
 const BLOCKS: &str = "block/";
 /// The longest key in bytes: databases take 512, with [`SAVED`] before it.
 const MAX_KEY: usize = 512 - SAVED.len();
-/// The most records, deleted ones included.
+/// The most records that have a value.
 const MAX_RECORDS: usize = 100_000;
+/// The most deletions that are remembered. Beyond that the oldest are evicted, entries before objects.
+const MAX_DELETIONS: usize = 100_000;
 /// How long a deletion is remembered, so that nobody who missed it brings back what is gone. Of an entry its node sees that.
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const OBJECT_MS: u64 = 7 * DAY_MS;
@@ -94,11 +96,21 @@ pub(crate) struct Records {
     objects: u64,
     /// The latest stamp of all.
     latest_ms: u64,
+    /// The deleted records in the order in which they are evicted: whether it is an object, its stamp and its key. Every node
+    /// has the same order, so all keep the same ones.
+    deletions: BTreeSet<(bool, Stamp, String)>,
     conflicts: BTreeMap<String, Conflict>,
+    /// The objects that were removed because the mesh no longer had them after a long absence, and when.
+    outdated: BTreeMap<String, Moment>,
     unsaved: BTreeSet<String>,
 }
 
 impl Records {
+    /// The value of a record.
+    pub(crate) fn get(&self, key: &str) -> Option<&[u8]> {
+        self.versions.get(key)?.value.as_deref()
+    }
+
     /// The records below a prefix, by key.
     pub(crate) fn below(&self, prefix: &str) -> impl Iterator<Item = (&str, &[u8])> {
         let from = self.versions.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
@@ -131,9 +143,14 @@ impl Records {
         &self.conflicts
     }
 
+    /// The keys of the objects that [`Records::remove_unknown`] has removed recently.
+    pub(crate) fn outdated(&self) -> impl Iterator<Item = &str> {
+        self.outdated.keys().map(String::as_str)
+    }
+
     /// Writes a record as this node, or deletes it.
     pub(crate) fn put(&mut self, key: String, value: Option<Vec<u8>>, node: NodeId, env: &mut Env) {
-        if !is_storable(&key, value.as_deref()) || !self.has_room_for(&key) {
+        if !is_storable(&key, value.as_deref()) || value.is_some() && !self.has_room_for(&key) {
             env.drops.limit += 1;
             return;
         }
@@ -155,11 +172,12 @@ impl Records {
     pub(crate) fn merge(&mut self, record: Record, node: NodeId, table: &Table, env: &mut Env) {
         let Record { key, value, stamp, base, deleted_for_ms } = record;
         let is_storable = is_storable(&key, value.as_deref());
-        if !is_storable || stamp.ms >= LATEST || !self.has_room_for(&key) {
+        if !is_storable || stamp.ms >= LATEST || value.is_some() && !self.has_room_for(&key) {
             env.drops.limit += 1;
             return;
         }
-        let is_over = value.is_none() && deleted_for_ms >= lifetime(&key);
+        // An expired deletion is not stored for its own sake, but it still deletes.
+        let is_over = value.is_none() && deleted_for_ms >= lifetime(&key) && !self.has_value(&key);
         if is_over || is_entry(&key) && !table.is_author(&stamp.node) {
             return;
         }
@@ -202,24 +220,39 @@ impl Records {
         self.set(key, Version { value: None, stamp, base, deleted_ms: env.now.wall_ms });
     }
 
+    fn has_value(&self, key: &str) -> bool {
+        self.get(key).is_some()
+    }
+
     fn has_room_for(&self, key: &str) -> bool {
-        self.versions.len() < MAX_RECORDS || self.versions.contains_key(key)
+        self.versions.len() - self.deletions.len() < MAX_RECORDS || self.has_value(key)
     }
 
     fn set(&mut self, key: String, version: Version) {
+        self.remove(&key);
         self.latest_ms = self.latest_ms.max(version.stamp.ms);
         self.toggle(&key, version.stamp);
-        let before = self.versions.insert(key.clone(), version);
-        if let Some(before) = before {
-            self.toggle(&key, before.stamp);
+        if version.value.is_none() {
+            self.deletions.insert((!is_entry(&key), version.stamp, key.clone()));
+        } else {
+            self.outdated.remove(&key);
         }
+        self.versions.insert(key.clone(), version);
         self.unsaved.insert(key);
+        if self.deletions.len() > MAX_DELETIONS
+            && let Some((.., oldest)) = self.deletions.first().cloned()
+        {
+            self.remove(&oldest);
+        }
     }
 
     /// Removes a record without a trace.
     fn remove(&mut self, key: &str) -> bool {
         let Some(version) = self.versions.remove(key) else { return false };
         self.toggle(key, version.stamp);
+        if version.value.is_none() {
+            self.deletions.remove(&(!is_entry(key), version.stamp, key.to_owned()));
+        }
         self.unsaved.insert(key.into());
         version.value.is_some()
     }
@@ -248,20 +281,25 @@ impl Records {
         self.remove_all(keys, env);
     }
 
-    /// Removes the objects in these buckets that the mesh does not have. Entries of this node stay.
+    /// Removes the records in these buckets that the mesh does not have. Entries of this node stay, and so do objects that were
+    /// written after `shared_ms`: the others may never have seen them.
     pub(crate) fn remove_unknown(
         &mut self,
         buckets: &BTreeSet<u8>,
         theirs: &BTreeSet<String>,
         node: NodeId,
+        shared_ms: u64,
         env: &mut Env,
     ) {
         let is_unknown = |(key, version): &(&String, &Version)| {
-            let is_own = is_entry(key) && version.stamp.node == node;
+            let stays =
+                if is_entry(key) { version.stamp.node == node } else { version.stamp.ms >= shared_ms };
             let (bucket, _) = item(key, version.stamp);
-            buckets.contains(&bucket) && !theirs.contains(*key) && !is_own
+            buckets.contains(&bucket) && !theirs.contains(*key) && !stays
         };
         let keys: Vec<String> = self.versions.iter().filter(is_unknown).map(|(key, _)| key.clone()).collect();
+        let objects: Vec<&String> = keys.iter().filter(|key| !is_entry(key) && self.has_value(key)).collect();
+        self.outdated.extend(objects.into_iter().map(|key| (key.clone(), env.now.moment)));
         self.remove_all(keys, env);
     }
 
@@ -273,7 +311,16 @@ impl Records {
         }
     }
 
-    /// Forgets old deletions and old conflicts.
+    /// Keeps the deletions of objects from expiring, for a member that has not heard of them yet.
+    pub(crate) fn renew_deletions(&mut self, now_ms: u64) {
+        for (.., key) in self.deletions.iter().filter(|(is_object, ..)| *is_object) {
+            if let Some(version) = self.versions.get_mut(key) {
+                version.deleted_ms = version.deleted_ms.max(now_ms.saturating_sub(OBJECT_MS - DAY_MS));
+            }
+        }
+    }
+
+    /// Forgets old deletions and old notices.
     pub(crate) fn clean(&mut self, env: &Env) {
         let is_over = |key: &str, version: &Version| {
             version.value.is_none() && env.now.wall_ms >= version.deleted_ms.saturating_add(lifetime(key))
@@ -284,6 +331,7 @@ impl Records {
             self.remove(&key);
         }
         self.conflicts.retain(|_, conflict| env.now.moment < conflict.noted + NOTICE);
+        self.outdated.retain(|_, noted| env.now.moment < *noted + NOTICE);
     }
 
     /// The records of these keys.
@@ -351,7 +399,7 @@ impl Records {
 }
 
 /// Before the key of each record on the disk.
-pub(crate) const SAVED: &str = "record/";
+pub const SAVED: &str = "record/";
 
 fn record(key: &str, version: &Version, now_ms: u64) -> Record {
     let Version { value, stamp, base, deleted_ms } = version.clone();

@@ -66,6 +66,22 @@ pub(crate) struct Heard {
     pub(crate) ms: u64,
 }
 
+/// Objects that were written before this time have reached every member, as all of them were alive afterwards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Shared {
+    pub(crate) ms: u64,
+}
+
+impl Shared {
+    /// How long an object may take to reach every live member, with an allowance for clocks that differ.
+    const SPREADING_MS: u64 = 60_000;
+
+    /// Returns the value for a time at which all members were alive.
+    pub(crate) fn as_of(ms: u64) -> Shared {
+        Shared { ms: ms.saturating_sub(Shared::SPREADING_MS) }
+    }
+}
+
 /// Everything that is on the disk.
 #[derive(Debug)]
 pub(crate) struct Saved {
@@ -75,12 +91,13 @@ pub(crate) struct Saved {
     pub(crate) versions: Vec<(String, Version)>,
     pub(crate) contacts: Vec<SocketAddr>,
     pub(crate) heard: Heard,
+    pub(crate) shared: Shared,
 }
 
 impl Saved {
     /// Reads the entries. Those of a kind that this release does not know are passed over.
     pub(crate) fn read(entries: &[(String, Vec<u8>)]) -> Result<Saved, SavedError> {
-        let (mut charter, mut rights) = (None, None);
+        let (mut charter, mut rights, mut shared) = (None, None, None);
         let (mut facts, mut versions) = (Facts::default(), Vec::new());
         let (mut contacts, mut heard) = (Vec::new(), Heard::default());
         for (key, bytes) in entries {
@@ -90,6 +107,7 @@ impl Saved {
                 ("map", "") => facts.map = decode(key, bytes)?,
                 ("contacts", "") => contacts = decode(key, bytes)?,
                 ("heard", "") => heard = decode(key, bytes)?,
+                ("shared", "") => shared = Some(decode(key, bytes)?),
                 ("life", _) => facts.lives.push(decode(key, bytes)?),
                 ("gone", _) => facts.gone.push(decode(key, bytes)?),
                 _ => {
@@ -101,6 +119,8 @@ impl Saved {
         }
         let charter = charter.ok_or(SavedError::Missing { key: "charter" })?;
         let rights = rights.ok_or(SavedError::Missing { key: "ring" })?;
-        Ok(Saved { charter, rights, facts, versions, contacts, heard })
+        // Earlier releases did not store it.
+        let shared = shared.unwrap_or(Shared::as_of(heard.ms));
+        Ok(Saved { charter, rights, facts, versions, contacts, heard, shared })
     }
 }

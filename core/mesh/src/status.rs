@@ -115,6 +115,15 @@ impl Mesh {
             );
             notes.push(Note { code: "ObjectOverwritten", message, is_unfinished: false });
         }
+        let removed: Vec<&str> = self.records.outdated().collect();
+        if !removed.is_empty() {
+            let message = format!(
+                "this node could not reach the mesh for more than a week and removed the objects that the \
+                 other nodes no longer have; apply them again if you need them: {}",
+                removed.join(", ")
+            );
+            notes.push(Note { code: "ObjectsRemoved", message, is_unfinished: false });
+        }
         notes
     }
 

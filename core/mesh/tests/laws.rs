@@ -147,3 +147,30 @@ proptest! {
         prop_assert_eq!(listen(&shuffled, members.now), in_order);
     }
 }
+
+#[test]
+fn deletions_do_not_fill_a_mesh_and_deleting_makes_room() {
+    const LIMIT: usize = 100_000;
+    let mut mesh = Mesh::new(own(0), Start::Found(charter()), [0; 32], at(SECOND)).unwrap();
+    let mut on_disk = std::collections::BTreeSet::new();
+    let mut put = |mesh: &mut Mesh, key: &str, is_deleted: bool| {
+        mesh.handle(Input::Put { key: key.into(), value: (!is_deleted).then(Vec::new) }, at(SECOND));
+        for output in mesh.take_outputs() {
+            let Output::Save { entries, .. } = output else { continue };
+            for (key, value) in entries {
+                let _ = if value.is_some() { on_disk.insert(key) } else { on_disk.remove(&key) };
+            }
+        }
+        mesh.record(key).is_some()
+    };
+    for number in 0..LIMIT + 500 {
+        let key = format!("endpoint/{number}");
+        assert!(put(&mut mesh, &key, false), "{key}");
+        put(&mut mesh, &key, true);
+    }
+    let taken = (0..=LIMIT).filter(|number| put(&mut mesh, &format!("policy/a/{number}"), false)).count();
+    assert_eq!(taken, LIMIT);
+    put(&mut mesh, "policy/a/0", true);
+    assert!(put(&mut mesh, "policy/a/new", false));
+    assert_eq!(on_disk.iter().filter(|key| key.starts_with("record/")).count(), 2 * LIMIT);
+}

@@ -13,8 +13,8 @@ use crate::{
     NetworkName, NodeId, NodeName, PodName, SleeveEnd,
 };
 
-/// The newest generation of object kinds that this release understands, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 2;
+/// The generation of object kinds and policy features that this release supports, which its nodes publish.
+pub const KNOWN_KINDS: u32 = 3;
 
 /// A node as the others see it: this is what it publishes in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ mod rows;
 mod sides;
 mod site;
 mod spans;
+mod unmatched;
 mod words;
 
 use std::net::IpAddr;
@@ -25,9 +26,11 @@ use crate::{Rulebook, Selector};
 
 pub use differences::{differences, differences_beside_open_ports};
 pub use graph::edges;
+pub use groups::groups_left_out;
 pub use lint::lint;
 pub use rows::RuleNames;
 pub use site::{Site, UnknownParty};
+pub use unmatched::unmatched;
 pub use words::{Words, words};
 
 /// The most groups that are compared, or drawn.
@@ -121,7 +124,7 @@ pub struct Finding {
     /// The rule among those of its direction, counted from 0; None if it is the whole policy.
     pub rule: Option<usize>,
     /// What sort of finding it is: `RuleNeverDecides`, `SelectorMatchesNothing`, `AllowsEverything`, `NobodyAsks`,
-    /// `HbonePortShut` or `AnswersDenied`.
+    /// `HbonePortShut`, `AnswersDenied`, `GroupAddressDenied` or `AnalysisIncomplete`.
     pub code: &'static str,
     /// What is wrong, and what to do.
     pub message: String,

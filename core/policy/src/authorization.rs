@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tartan_api::call::{CallMatch, Pattern, TextMatch};
 use tartan_api::istio::{
-    AuthorizationAction, AuthorizationRule, AuthorizationSpec, HBONE, Operation, PROXY_LABEL, ROOT_NAMESPACE,
-    Source, TRUST_DOMAIN, TargetRef,
+    AuthorizationAction, AuthorizationRule, AuthorizationSpec, HBONE, ISTIO, Operation, PROXY_LABEL,
+    PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
 };
 use tartan_model::{Name, ObjectName, Order};
 
@@ -27,9 +27,10 @@ type Label = (&'static str, &'static str);
 const OF_MESH: [(&str, Option<&str>, Label); 4] = [
     (PROXY_LABEL, None, NO_SIDECAR),
     ("istio-injection", Some("enabled"), NO_SIDECAR),
-    ("istio.io/rev", None, NO_SIDECAR),
+    (REVISION, None, NO_SIDECAR),
     ("istio.io/dataplane-mode", Some("ambient"), ("istio.io/dataplane-mode", "none")),
 ];
+const REVISION: &str = "istio.io/rev";
 const NO_SIDECAR: Label = ("sidecar.istio.io/inject", "false");
 
 /// The name of the tier that a policy is in; None of one that decides nothing itself.
@@ -52,9 +53,9 @@ pub(crate) fn policy(
     // What one policy allows the tiers that follow may still deny.
     let action = if spec.action == AuthorizationAction::Deny { Action::Deny } else { Action::Pass };
     let written = spec.rules.iter().enumerate();
-    let mut rules: Vec<Rule> = written
-        .flat_map(|(number, written)| rules(&Rule::new(number, action), written, spec, &namespace))
-        .collect();
+    let written =
+        written.flat_map(|(number, written)| rules(&Rule::new(number, action), written, spec, &namespace));
+    let mut rules: Vec<Rule> = [proxy_ports(spec.rules.len())].into_iter().chain(written).collect();
     if action == Action::Pass {
         // Istio is about TCP only.
         rules.push(Rule { not_protocol: Some(TCP), ..Rule::new(spec.rules.len(), action) });
@@ -68,6 +69,23 @@ pub(crate) fn policy(
         egress: None,
         id,
     })
+}
+
+/// Passes the ports that Istio's proxy serves itself. Istio does not capture them, so its policies do not hold there.
+fn proxy_ports(number: usize) -> Rule {
+    let any_of = PROXY_PORTS.iter().map(|port| Ports::Range(*port, *port)).collect();
+    let server = PortSet { any_of: Some(any_of), none_of: Vec::new() };
+    let has_proxy = Selector::Is(PROXY_LABEL.into(), ISTIO.into());
+    Rule {
+        traffic: Some(vec![Traffic { protocol: TCP, server, client: PortSet::default() }]),
+        own: Some(Remote { selector: Some(has_proxy), pods_only: true, ..Remote::default() }),
+        ..Rule::new(number, Action::Pass)
+    }
+}
+
+/// Whether a rule is the one that [`policy`] adds for the proxy's ports.
+pub(crate) fn is_implied(policy: &Policy, rule: &Rule) -> bool {
+    rule.own.is_some() && [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY].contains(&policy.tier.name.as_str())
 }
 
 /// The Services whose pods a policy is about.
@@ -104,7 +122,9 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
             None => Selector::Has(label),
         };
         let stays = Selector::IsNot(key.into(), out.into());
-        [has(label.into()), has(format!("{NAMESPACE_PREFIX}{label}")).and(stays)]
+        // Istio's own pods have the label of their revision, and no proxy.
+        let own = if label == REVISION { has(label.into()).and(stays.clone()) } else { has(label.into()) };
+        [own, has(format!("{NAMESPACE_PREFIX}{label}")).and(stays)]
     };
     let of_mesh = Selector::Or(OF_MESH.into_iter().flat_map(own_or_inherited).collect());
     let of_mesh = Selector::Has(NAMESPACE.into()).and(of_mesh).and(waypoint::of_none());

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use tartan_model::{Name, ObjectName};
+use tartan_model::{Cidr, Name, ObjectName};
 
 use crate::address_sets::AddressSets;
 use crate::form::{Direction, Endpoint, NamedPort, Policy, PolicyId, Remote, Stage};
@@ -138,6 +138,8 @@ pub struct Engine<K> {
     found: HashMap<Likeness, Option<IdentityId>>,
     /// Proxies, waypoints and certificates count.
     has_service_mesh: bool,
+    /// The ranges of pods that share one Ethernet segment over all nodes.
+    segment: Vec<Cidr>,
 }
 
 /// All that tells identities of pods apart as long as policies and names of ports stay.
@@ -171,7 +173,7 @@ struct OwnConditions {
 struct Known<K> {
     key: K,
     endpoint: Endpoint,
-    /// Its identities by direction; of an endpoint on another node only that for what it receives, of a host endpoint none.
+    /// Its identities by direction; of a host endpoint none. A remote pod has one for egress only in a segment.
     identities: [Option<IdentityId>; 2],
 }
 
@@ -246,6 +248,7 @@ impl<K> Default for Engine<K> {
             waiting: BTreeSet::new(),
             found: HashMap::new(),
             has_service_mesh: false,
+            segment: Vec::new(),
         }
     }
 }
@@ -306,6 +309,16 @@ impl<K: Key> Engine<K> {
             self.profiles.insert(name.clone(), rules);
         }
         self.waiting.extend(self.hosts.keys());
+    }
+
+    /// Sets the ranges of the pods in a segment. Their broadcasts are evaluated by the receiver's node, which therefore needs the
+    /// egress identities of remote pods. The result waits for [`Engine::settle`].
+    pub(crate) fn set_segment(&mut self, ranges: Vec<Cidr>) {
+        if self.segment != ranges {
+            self.segment = ranges;
+            let remote = self.endpoints.iter().filter(|(_, it)| !it.endpoint.local && !it.endpoint.is_host());
+            self.waiting.extend(remote.map(|(slot, _)| slot));
+        }
     }
 
     /// What policies come to that were put.

@@ -220,6 +220,9 @@ impl<K: Key> Explainer<'_, K> {
     fn policy(&mut self, policy: &Policy) -> Option<Action> {
         for rule in policy.rules(self.walk.direction).unwrap_or_default() {
             let concerns = self.walk.concerns(rule);
+            if !concerns && crate::authorization::is_implied(policy, rule) {
+                continue;
+            }
             let action = (concerns && self.holds(rule)).then_some(rule.action);
             self.note(Step {
                 direction: self.walk.direction,

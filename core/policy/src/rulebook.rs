@@ -233,6 +233,11 @@ impl<K: Key> Rulebook<K> {
         changes
     }
 
+    /// Sets the ranges of the pods that share a segment. It takes effect with the next [`Rulebook::settle`].
+    pub fn set_segment(&mut self, ranges: Vec<tartan_model::Cidr>) {
+        self.engine.set_segment(ranges);
+    }
+
     /// What everything comes to.
     pub fn engine(&self) -> &Engine<K> {
         &self.engine

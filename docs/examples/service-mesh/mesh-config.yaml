@@ -1,6 +1,6 @@
 # Istio's mesh configuration: sidecars and waypoints may ask the node's agent. These are values for Istio's chart `istiod`:
 #   helm upgrade istiod istio/istiod --namespace istio-system --reuse-values --values mesh-config.yaml
-# The list replaces the one that is there: add your other providers to it.
+# The list replaces the one that is there: add your other providers to it. Each pod may have only one (see the guide).
 meshConfig:
   extensionProviders:
   - name: tartan

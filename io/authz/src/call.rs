@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use http_body_util::combinators::WithTrailers;
 use http_body_util::{BodyExt, Either, Empty, Full};
@@ -12,14 +11,16 @@ use hyper::{HeaderMap, Response};
 use prost::Message;
 
 use crate::message::{CheckRequest, CheckResponse};
+use crate::quota::{Claim, Limit, Quota};
 use crate::{Answer, Check};
 
 /// The longest message in bytes.
 pub const MAX_MESSAGE: usize = 1 << 20;
 /// Calls of one pod that are open at once; more are refused.
 pub const MAX_CALLS: usize = 1000;
+const CALLS: Limit = Limit { guaranteed: 64, pod: MAX_CALLS, node: 8 * MAX_CALLS };
 /// What their messages take together.
-const MAX_MESSAGES: usize = 8 * MAX_MESSAGE;
+const BYTES: Limit = Limit { guaranteed: MAX_MESSAGE / 8, pod: 8 * MAX_MESSAGE, node: 32 * MAX_MESSAGE };
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -46,29 +47,39 @@ impl Failure {
 }
 
 /// What the open calls of a pod take.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Load {
-    calls: AtomicUsize,
-    bytes: AtomicUsize,
+    calls: Quota,
+    bytes: Quota,
 }
 
 /// The part of one call, given back at its end.
-pub(crate) struct Share<'a> {
-    load: &'a Load,
-    bytes: usize,
+pub(crate) struct Share {
+    _call: Claim,
+    bytes: Claim,
 }
 
-impl Load {
-    /// Begins a call, if there is room for another.
-    pub(crate) fn begin(&self) -> Result<Share<'_>, Failure> {
-        let share = Share { load: self, bytes: 0 };
-        let before = self.calls.fetch_add(1, Ordering::Relaxed);
-        // There is room again in a moment, and proxies only repeat what is unavailable.
-        if before < MAX_CALLS { Ok(share) } else { Err(Failure::Unavailable) }
+impl Default for Load {
+    fn default() -> Load {
+        Load { calls: Quota::new(CALLS), bytes: Quota::new(BYTES) }
     }
 }
 
-impl Share<'_> {
+impl Load {
+    /// The load of another pod of the same node.
+    pub(crate) fn sibling(&self) -> Load {
+        Load { calls: self.calls.sibling(), bytes: self.bytes.sibling() }
+    }
+
+    /// Begins a call, if there is room for another.
+    pub(crate) fn begin(&self) -> Result<Share, Failure> {
+        // There is room again in a moment, and proxies only repeat what is unavailable.
+        let call = self.calls.take_one().ok_or(Failure::Unavailable)?;
+        Ok(Share { _call: call, bytes: self.bytes.claim() })
+    }
+}
+
+impl Share {
     /// Reads what the proxy says.
     pub(crate) async fn read(&mut self, mut body: Incoming) -> Result<Check, Failure> {
         let mut bytes = Vec::new();
@@ -85,19 +96,10 @@ impl Share<'_> {
     }
 
     fn take(&mut self, length: usize) -> Result<(), Failure> {
-        self.bytes += length;
-        let before = self.load.bytes.fetch_add(length, Ordering::Relaxed);
-        if self.bytes > MAX_MESSAGE {
+        if self.bytes.amount() + length > MAX_MESSAGE {
             return Err(Failure::ResourceExhausted);
         }
-        if before + length <= MAX_MESSAGES { Ok(()) } else { Err(Failure::Unavailable) }
-    }
-}
-
-impl Drop for Share<'_> {
-    fn drop(&mut self) {
-        self.load.calls.fetch_sub(1, Ordering::Relaxed);
-        self.load.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        if self.bytes.grow(length) { Ok(()) } else { Err(Failure::Unavailable) }
     }
 }
 

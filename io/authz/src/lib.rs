@@ -4,8 +4,10 @@
 //! Whatever goes wrong is an error to Envoy and never an answer, so that a proxy can tell "forbidden" from "nobody there".
 
 mod call;
+mod connection;
 mod forwarded;
 mod message;
+mod quota;
 mod reply;
 mod server;
 

@@ -105,3 +105,25 @@ fn ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
     let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
     ipv4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn datagrams_that_a_router_has_forwarded_are_dropped() {
+        let [receiver, sender] = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+        setsockopt(&receiver, sockopt::Ipv4RecvTtl, &true).unwrap();
+        receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let is_taken = |ttl| {
+            sender.set_ttl(ttl).unwrap();
+            sender.send_to(b"x", receiver.local_addr().unwrap()).unwrap();
+            receiver.peek(&mut [0]).unwrap();
+            receive(&receiver).unwrap().is_some()
+        };
+        assert_eq!([255, 254].map(is_taken), [true, false]);
+    }
+}

@@ -69,6 +69,8 @@ pub(crate) fn place(element: &ElementValue, link: u32) -> Option<Place> {
         | ElementValue::HostPort { .. }
         | ElementValue::Itself(_)
         | ElementValue::EncryptedVxlan(..)
+        | ElementValue::EncryptedRange(_)
+        | ElementValue::Receiver(..)
         | ElementValue::LocalPod(_) => None,
     }
 }

@@ -46,6 +46,9 @@ impl Kernel {
             answers.extend(match run.first().map(group) {
                 Some(Group::Filter) => {
                     let answers = self.filter(run);
+                    if run.iter().any(|step| matches!(step.key(), Key::Ruleset)) {
+                        self.follow_forwarding();
+                    }
                     unguarded.note(run, &answers);
                     answers
                 }
@@ -57,7 +60,7 @@ impl Kernel {
                 }
                 _ if run.iter().any(|step| unguarded.opens(step)) => self.apply_guarded(run, &unguarded),
                 Some(Group::Xfrm) => run.iter().map(|step| self.apply_xfrm(step)).collect(),
-                Some(Group::Sysctls) => run.iter().map(|step| self.set(step)).collect(),
+                Some(Group::Sysctls) => self.set_all(run),
                 Some(Group::LinkRemovals) => self.remove_links(run),
                 _ => self.send_rest(run),
             });
@@ -94,6 +97,14 @@ impl Kernel {
         self.pending.rows.extend(outcome.told);
         self.pending.policy_stale |= outcome.is_stale;
         outcome.answers
+    }
+
+    fn set_all(&mut self, steps: &[Step]) -> Vec<Answer> {
+        let answers = steps.iter().map(|step| self.set(step)).collect();
+        if steps.iter().any(|step| matches!(step.key(), Key::Sysctl(key) if key.on().is_none())) {
+            self.follow_forwarding();
+        }
+        answers
     }
 
     fn set(&self, step: &Step) -> Answer {

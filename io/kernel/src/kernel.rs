@@ -10,7 +10,7 @@ use netlink_packet_route::route::{RouteProtocol, RouteType};
 use tartan_bpf::Pins;
 use tartan_host::policy::Direction;
 use tartan_host::{
-    Connection, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route, Row, SysctlKey,
+    Connection, DockerHost, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route, Row, SysctlKey,
 };
 use tartan_model::{Family, IfName, Mac};
 
@@ -189,6 +189,28 @@ impl Kernel {
     /// `/proc/sys` to values. A sysctl whose old value cannot be kept is not changed.
     pub fn save_settings_in(&mut self, path: PathBuf) {
         self.settings.save_in(path);
+    }
+
+    /// Records in this file which families' forwarding the agent has switched on. The file must not outlive a boot.
+    pub fn note_forwarding_in(&mut self, path: PathBuf) {
+        self.settings.note_forwarding_in(path);
+    }
+
+    /// Sets Docker's `FORWARD` policy where the agent has switched forwarding on. That happens once, so that an administrator can
+    /// change the policy afterwards.
+    pub(crate) fn follow_forwarding(&mut self) {
+        let Some(filter) = &mut self.filter else { return };
+        for family in filter.ruleset.settle_drops(self.settings.switched_on()) {
+            if let Err(error) = self.settings.forget_switched_on(family) {
+                tracing::warn!("cannot record that the {family} policy of FORWARD was set: {error}");
+            }
+        }
+    }
+
+    pub(crate) fn update_docker_host(&mut self, update: impl FnOnce(&mut DockerHost)) {
+        if let Some(filter) = &mut self.filter {
+            self.pending.ruleset_stale |= filter.ruleset.update_host(update);
+        }
     }
 
     /// Takes a namespace in, so that [`tartan_host::Peer`] can name it. It stays alive until it is released.

@@ -226,6 +226,11 @@ impl LinkSummary {
 }
 
 impl LinkInfo {
+    /// Whether it is of a kind that leads to a container (veth) or a virtual machine (TAP).
+    pub(crate) fn leads_to_guest(&self) -> bool {
+        matches!(self.kind, Some(LinkKind::Veth | LinkKind::Tun))
+    }
+
     /// Whether it bears our mark, whatever kind of link it is. The sleeve's devices get their alias after they were made.
     pub(crate) fn is_marked(&self, marks: &Marks) -> bool {
         let has_name = [IfName::SLEEVE, IfName::SEGMENT].contains(&self.name);

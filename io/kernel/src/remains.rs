@@ -3,15 +3,17 @@
 //! This is for somebody who leaves. What an agent wants and has are rows; here nothing is wanted, and what this release
 //! knows no rows for goes as well.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use tartan_bpf::Pins;
 use tartan_host::nftables::TableFamily;
-use tartan_host::{Row, Scope, XfrmRow};
+use tartan_host::{LinkKind, Row, Scope, XfrmRow};
 use tartan_model::{Family, IfName};
 
 use crate::apply::free_group;
@@ -100,6 +102,34 @@ impl Remains {
             found.push(Remain { what, taking: Taking::Programs });
         }
         Ok(found)
+    }
+
+    /// Returns the bridges of other programs, such as Docker, podman and libvirt, whose containers or virtual machines the node
+    /// routes for, each with the family of one of its addresses.
+    ///
+    /// # Errors
+    /// When the kernel cannot be read.
+    pub fn routed_bridges(&mut self) -> Result<BTreeSet<(Family, IfName)>, KernelError> {
+        let dump = self.rtnl.dump(&tables::links())?;
+        let links: Vec<LinkInfo> = dump.messages().filter_map(|message| LinkInfo::read(&message)).collect();
+        let is_local = |bridge: &&LinkInfo| {
+            let mut ports = links.iter().filter(|port| port.master == Some(bridge.index));
+            bridge.kind == Some(LinkKind::Bridge)
+                && !Marks::Node.is_our_name(&bridge.name)
+                && ports.all(LinkInfo::leads_to_guest)
+        };
+        let mut bridges = BTreeSet::new();
+        for family in Family::ALL {
+            for message in self.rtnl.dump(&tables::addresses(family))?.messages() {
+                if let Ok(RouteNetlinkMessage::NewAddress(address)) = message.parse()
+                    && address.header.scope == AddressScope::Universe
+                {
+                    let holder = links.iter().find(|link| link.index == address.header.index);
+                    bridges.extend(holder.filter(is_local).map(|bridge| (family, bridge.name.clone())));
+                }
+            }
+        }
+        Ok(bridges)
     }
 
     /// Takes these away, in their order; what is gone already counts as taken. An answer for each.

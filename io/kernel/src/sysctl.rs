@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use tartan_host::{Sysctl, SysctlKey};
-use tartan_model::IfName;
+use tartan_model::{Family, IfName};
 
 use crate::{NetnsError, Refused, netns};
 
@@ -26,11 +26,13 @@ pub(crate) struct Settings {
     file: Option<PathBuf>,
     /// Those that were put into it.
     kept: BTreeSet<SysctlKey>,
+    /// The file that names the forwarding switches which an agent has turned on in this boot.
+    forwarding: Option<PathBuf>,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { folder: FOLDER.into(), file: None, kept: BTreeSet::new() }
+        Settings { folder: FOLDER.into(), file: None, kept: BTreeSet::new(), forwarding: None }
     }
 }
 
@@ -67,6 +69,27 @@ impl Settings {
         self.kept.clear();
     }
 
+    pub(crate) fn note_forwarding_in(&mut self, file: PathBuf) {
+        self.forwarding = Some(file);
+    }
+
+    /// The families whose forwarding an agent has switched on in this boot.
+    pub(crate) fn switched_on(&self) -> BTreeSet<Family> {
+        let noted = self.forwarding.as_deref().and_then(|file| old_values(file).ok()).unwrap_or_default();
+        let switches = Family::ALL.into_iter().zip(SWITCHES);
+        switches.filter(|(_, key)| noted.contains_key(&key.path())).map(|(family, _)| family).collect()
+    }
+
+    /// Removes a family from [`Settings::switched_on`].
+    pub(crate) fn forget_switched_on(&self, family: Family) -> io::Result<()> {
+        let Some(file) = &self.forwarding else { return Ok(()) };
+        let mut noted = old_values(file)?;
+        for (_, key) in Family::ALL.into_iter().zip(SWITCHES).filter(|(of, _)| *of == family) {
+            noted.remove(&key.path());
+        }
+        tartan_files::replace(file, &serde_json::to_vec(&noted)?, 0o644)
+    }
+
     /// The value that a setting had before us, if we changed it.
     pub(crate) fn before(&self, key: &SysctlKey) -> Option<u32> {
         let saved = old_values(self.file.as_deref()?).ok()?;
@@ -90,6 +113,9 @@ impl Settings {
         let was_there = wanted.key.on().is_none() || is_of_loopback(&wanted.key);
         if let Some(file) = self.file.as_ref().filter(|_| was_there) {
             save(file, wanted.key.path(), old.trim(), &along(&self.folder, &wanted.key, old.trim())?)?;
+        }
+        if let Some(file) = self.forwarding.as_ref().filter(|_| SWITCHES.contains(&wanted.key)) {
+            save(file, wanted.key.path(), old.trim(), &[])?;
         }
         fs::write(&path, value)
     }
@@ -123,6 +149,16 @@ pub struct Saved {
     pub old: String,
     /// What it is now; None if it is not there any more.
     pub now: Option<String>,
+}
+
+impl Saved {
+    /// Returns the family whose forwarding depends on this setting. A node that forwards IPv6 needs `accept_ra` to keep its
+    /// default route (ip-sysctl).
+    pub fn forwards(&self) -> Option<Family> {
+        let is_needed =
+            ["/ip_forward", "/forwarding", "/accept_ra"].iter().any(|end| self.key.ends_with(end));
+        is_needed.then(|| if self.key.starts_with("net/ipv4/") { Family::Ipv4 } else { Family::Ipv6 })
+    }
 }
 
 /// The settings below a folder that an agent changed, by the file that it kept their old values in; none without such a file.

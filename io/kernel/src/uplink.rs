@@ -1,6 +1,6 @@
 //! Which interface carries traffic between nodes, found in what the kernel has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
 
@@ -71,6 +71,8 @@ impl Kernel {
                 self.lookup(*address).and_then(|route| view.reaching(*address, &route))
             }
         };
+        let bridges = view.uplink_bridges(found.as_ref().ok().map(|found| found.link));
+        self.update_docker_host(|host| host.uplink_bridges = bridges);
         let found = found.and_then(|found| Ok((found.link, view.uplink(&found, only)?)));
         let Ok((link, mut uplink)) = found else { return Ok(found.map(|(_, uplink)| uplink)) };
         for address in &mut uplink.addresses {
@@ -313,6 +315,16 @@ impl View {
         let has_address = |link: &&LinkInfo| self.addresses.iter().any(|address| address.link == link.index);
         let mut links = self.links.iter().filter(could_be).filter(has_address);
         links.next().filter(|_| links.next().is_none()).map(|link| Found::link(link.index))
+    }
+
+    /// The bridges that lead to other machines: the uplink, those with a default route, and those with a port that is neither a
+    /// container's (veth) nor a virtual machine's (TAP).
+    fn uplink_bridges(&self, uplink: Option<u32>) -> BTreeSet<IfName> {
+        let with_port =
+            self.links.iter().filter(|port| !port.leads_to_guest()).filter_map(|port| port.master);
+        let routed = self.defaults.iter().map(|route| route.link);
+        let links = with_port.chain(routed).chain(uplink).filter_map(|index| self.link(index));
+        links.filter(|link| link.kind == Some(LinkKind::Bridge)).map(|link| link.name.clone()).collect()
     }
 
     /// The uplink in use, if it is up and still has one of its addresses.

@@ -15,20 +15,25 @@ use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseI
 use hickory_server::zone_handler::{Catalog, MessageResponse};
 use tokio::sync::watch;
 
+use crate::Directory;
+
 /// The longest answer by UDP to a client that says nothing of its length (RFC 1035, section 4.2.1).
 const PLAIN: u16 = 512;
 /// The longest to any other: it fits the least MTU of IPv6, so that no link splits it. What is longer comes by TCP.
 const LONGEST: u16 = 1232;
 
 /// Answers questions by the zones of the moment.
-pub(crate) struct Answers(watch::Receiver<Arc<Catalog>>);
+pub(crate) struct Answers {
+    zones: watch::Receiver<Arc<Catalog>>,
+    directory: Arc<dyn Directory>,
+}
 
 impl Answers {
-    pub(crate) fn new(zones: watch::Receiver<Arc<Catalog>>) -> Answers {
-        Answers(zones)
+    pub(crate) fn new(zones: watch::Receiver<Arc<Catalog>>, directory: Arc<dyn Directory>) -> Answers {
+        Answers { zones, directory }
     }
 
-    /// The answer; None for what is no question.
+    /// The answer; None for what is no question, and for clients that are not served.
     pub(crate) async fn to(
         &self,
         question: Vec<u8>,
@@ -37,10 +42,10 @@ impl Answers {
     ) -> Option<Vec<u8>> {
         let request = Request::from_bytes(question, client, protocol).ok()?;
         // Two servers that answer each other's answers would go on for ever.
-        if request.metadata.message_type == MessageType::Response {
+        if request.metadata.message_type == MessageType::Response || !self.directory.serves(client.ip()) {
             return None;
         }
-        let zones = self.0.borrow().clone();
+        let zones = self.zones.borrow().clone();
         let (sender, answer) = channel();
         zones.handle_request::<_, TokioTime>(&request, Reply { sender, protocol }).await;
         answer.try_recv().ok()

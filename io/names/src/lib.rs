@@ -5,6 +5,7 @@
 
 mod answer;
 mod resolvers;
+mod slots;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use tracing::dispatcher::with_default;
 
 use answer::Answers;
 use resolvers::Resolvers;
+use slots::Limit;
 use socket::Sockets;
 use zone::ContainerZone;
 
@@ -39,6 +41,11 @@ const BLOCKING: usize = 16;
 
 /// Knows the addresses of containers.
 pub trait Directory: Send + Sync + 'static {
+    /// Whether a client gets any answer. Must not block.
+    fn serves(&self, _client: IpAddr) -> bool {
+        true
+    }
+
     /// The addresses at which a client reaches the container that is called so, without `.tartan`; None if there is no such
     /// container. May block for a second.
     ///
@@ -85,10 +92,11 @@ struct Settings {
     resolv_conf: PathBuf,
     /// How often that is read again.
     look: Duration,
-    /// Questions by UDP that an address answers at once; more are dropped, and clients repeat them.
-    questions: usize,
-    /// Connections that it has at once; more wait.
-    connections: usize,
+    /// Questions by UDP that an address answers at once; more are dropped, and clients repeat them. Questions for containers
+    /// and forwarded ones each have this limit, so a silent resolver does not affect the names of containers.
+    questions: Limit,
+    /// Connections that it has at once; more are closed.
+    connections: Limit,
 }
 
 impl Default for Settings {
@@ -97,8 +105,8 @@ impl Default for Settings {
             port: 53,
             resolv_conf: RESOLV_CONF.into(),
             look: Duration::from_secs(5),
-            questions: 1024,
-            connections: 64,
+            questions: Limit { total: 1024, per_client: 256 },
+            connections: Limit { total: 128, per_client: 32 },
         }
     }
 }
@@ -140,9 +148,10 @@ impl NameServer {
         let own = listen.to_vec();
         let run = move || {
             runtime.block_on(async {
-                let resolvers = Resolvers::new(&settings, own, Arc::new(ContainerZone::new(directory)));
+                let resolvers =
+                    Resolvers::new(&settings, own, Arc::new(ContainerZone::new(directory.clone())));
                 let (sender, zones) = watch::channel(resolvers.zones());
-                let answers = Arc::new(Answers::new(zones));
+                let answers = Arc::new(Answers::new(zones, directory));
                 for sockets in sockets {
                     sockets.serve(&settings, &answers);
                 }

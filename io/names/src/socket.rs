@@ -8,11 +8,12 @@ use std::time::Duration;
 use hickory_server::net::xfer::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::Settings;
 use crate::answer::Answers;
+use crate::slots::{Limit, Slots};
+use crate::zone::is_about_container;
 
 /// The longest question by UDP. Real ones have a few hundred bytes at most.
 const MAX_DATAGRAM: usize = 4096;
@@ -42,14 +43,13 @@ impl Sockets {
 
     /// Answers what comes, as long as the runtime lives.
     pub(crate) fn serve(self, settings: &Settings, answers: &Arc<Answers>) {
-        let (questions, connections) =
-            (Semaphore::new(settings.questions), Semaphore::new(settings.connections));
-        tokio::spawn(take_datagrams(self.datagrams, Arc::new(questions), answers.clone()));
-        tokio::spawn(take_connections(self.connections, Arc::new(connections), answers.clone()));
+        tokio::spawn(take_datagrams(self.datagrams, settings.questions, answers.clone()));
+        tokio::spawn(take_connections(self.connections, settings.connections, answers.clone()));
     }
 }
 
-async fn take_datagrams(socket: UdpSocket, room: Arc<Semaphore>, answers: Arc<Answers>) {
+async fn take_datagrams(socket: UdpSocket, limit: Limit, answers: Arc<Answers>) {
+    let (local, forwarded) = (Slots::new(limit), Slots::new(limit));
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
@@ -57,8 +57,9 @@ async fn take_datagrams(socket: UdpSocket, room: Arc<Semaphore>, answers: Arc<An
             sleep(REST).await;
             continue;
         };
-        let Ok(slot) = room.clone().try_acquire_owned() else { continue };
-        let question = buffer.iter().take(length).copied().collect();
+        let question: Vec<u8> = buffer.iter().take(length).copied().collect();
+        let slots = if is_about_container(&question) { &local } else { &forwarded };
+        let Some(slot) = slots.take(client.ip()) else { continue };
         let (socket, answers) = (socket.clone(), answers.clone());
         tokio::spawn(async move {
             if let Some(answer) = answers.to(question, client, Protocol::Udp).await {
@@ -70,13 +71,14 @@ async fn take_datagrams(socket: UdpSocket, room: Arc<Semaphore>, answers: Arc<An
     }
 }
 
-async fn take_connections(listener: TcpListener, room: Arc<Semaphore>, answers: Arc<Answers>) {
+async fn take_connections(listener: TcpListener, limit: Limit, answers: Arc<Answers>) {
+    let slots = Slots::new(limit);
     loop {
-        let Ok(slot) = room.clone().acquire_owned().await else { return };
         let Ok((stream, client)) = listener.accept().await else {
             sleep(REST).await;
             continue;
         };
+        let Some(slot) = slots.take(client.ip()) else { continue };
         let answers = answers.clone();
         tokio::spawn(async move {
             // However it ends, the client asks again if it wants more.

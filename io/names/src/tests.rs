@@ -72,8 +72,8 @@ impl Fixture {
                 port,
                 resolv_conf: folder.path().join("resolv.conf"),
                 look: Duration::from_millis(10),
-                questions: 2,
-                connections: 2,
+                questions: Limit { total: 8, per_client: 2 },
+                connections: Limit { total: 8, per_client: 2 },
             };
             match NameServer::start_with(settings, &[OWN], containers.clone()) {
                 Ok(server) => return Fixture { port, containers, folder, _server: server },
@@ -254,11 +254,10 @@ fn no_more_is_taken_at_once_than_there_is_room_for() {
     let server = Fixture::start(RESOLVERS[0]);
     let mut streams = [server.connect(), server.connect()];
     streams.iter_mut().for_each(|stream| assert_eq!(ask_by(stream, "web.tartan.").answers.len(), 1));
-    let mut waiting = server.connect();
-    waiting.write_all(&[0]).unwrap();
-    waiting.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    assert!(waiting.read(&mut [0]).is_err(), "a third connection is served");
-    drop((streams, waiting));
+    assert_eq!(server.connect().read(&mut [0]).unwrap(), 0, "a third connection is closed");
+    // The server has freed a connection's slot when it closes its own end.
+    streams[0].shutdown(std::net::Shutdown::Write).unwrap();
+    assert_eq!(streams[0].read(&mut [0]).unwrap(), 0);
     assert_eq!(ask_by(&mut server.connect(), "web.tartan.").answers.len(), 1);
 
     let slow = [server.send("slow.tartan.", RecordType::A), server.send("slow.tartan.", RecordType::A)];

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use hickory_server::proto::op::ResponseCode;
+use hickory_server::proto::op::{Header, ResponseCode};
 use hickory_server::proto::rr::{LowerName, Name, RData, Record, RecordType, TSigResponseContext};
+use hickory_server::proto::serialize::binary::{BinDecodable, BinDecoder};
 use hickory_server::server::{Request, RequestInfo};
 use hickory_server::zone_handler::{
     AuthLookup, AxfrPolicy, LookupControlFlow, LookupError, LookupOptions, LookupRecords, ZoneHandler,
@@ -19,6 +20,14 @@ use crate::{Directory, NotNow};
 const ZONE: &str = "tartan.";
 /// How long clients may keep an address, in seconds: a container that is started again may have another one.
 const TTL: u32 = 5;
+
+/// Whether a message asks for a name in the zone.
+pub(crate) fn is_about_container(message: &[u8]) -> bool {
+    let mut decoder = BinDecoder::new(message);
+    let name = Header::read(&mut decoder).and_then(|_| Name::read(&mut decoder)).unwrap_or_default();
+    let last = name.iter().next_back().unwrap_or_default();
+    last.eq_ignore_ascii_case(ZONE.trim_end_matches('.').as_bytes())
+}
 
 /// The zone's handler.
 pub(crate) struct ContainerZone {

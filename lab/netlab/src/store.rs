@@ -91,7 +91,9 @@ impl LabStore {
                 return Ok(format!("store = \"gossip\"\npassword_file = {:?}\n{peers}", password(lab)));
             }
         };
-        Ok(format!("store = {url:?}\n"))
+        let password = Some(password(lab)).filter(|file| file.exists());
+        let password = password.map(|file| format!("password_file = {file:?}\n")).unwrap_or_default();
+        Ok(format!("store = {url:?}\n{password}"))
     }
 
     fn members<'a>(self, lab: &'a LabName, underlay: Family) -> Result<Vec<Member<'a>>> {
@@ -175,7 +177,8 @@ fn password(lab: &LabName) -> PathBuf {
     folder(lab).join("password")
 }
 
-fn make_password(lab: &LabName) -> Result<()> {
+/// Makes the password that the nodes of a mesh, or of the preset `weave`, share.
+pub(crate) fn make_password(lab: &LabName) -> Result<()> {
     let path = password(lab);
     fs::create_dir_all(folder(lab)).with_context(|| format!("cannot create {}", folder(lab).display()))?;
     let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {

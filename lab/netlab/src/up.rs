@@ -191,6 +191,9 @@ impl Building<'_> {
         self.progress.step(nodes.len(), &format!("making the wire and {} nodes", nodes.len()));
         wire::create(lab, self.layout())?;
         store.start(lab, *underlay)?;
+        if self.options.preset == "weave" {
+            crate::store::make_password(lab)?;
+        }
         let first = nodes.first();
         for node in nodes {
             self.interruption.check()?;

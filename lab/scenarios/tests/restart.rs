@@ -129,16 +129,18 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
             assert!(device.contains(&format!("dstport {port}")), "{node}: {device}");
         }
     }
-    // An agent that is stopped is not waited for; one that is alive and does not get on is named.
+    // An agent that is stopped is named, and so is one that is alive and does not get on.
     lab.lab(&["fault", "add", "stop", "n3"]).ok();
-    apply(9020).ok();
+    let run = apply(9020);
+    assert!(run.code == 1 && run.stderr.contains("n3: its agent does not answer"), "{run:?}");
+    lab.lab(&["fault", "clear"]).ok();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), nix::sys::signal::Signal::SIGSTOP)
         .expect("the agent is there");
     let run = apply(9021);
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(lab.agent("n2")), nix::sys::signal::Signal::SIGCONT)
         .expect("the agent is there");
     assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.stderr.contains("n2: it has not answered"), "{run:?}");
+    assert!(run.stderr.contains("n2: its agent does not answer"), "{run:?}");
     apply(9022).ok();
 }
 

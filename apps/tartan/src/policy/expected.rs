@@ -67,7 +67,15 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Expected>, BadInput> {
         return Err(BadInput::File(format!("{file}: nothing is expected in it; write a list")));
     }
     let mut all = Vec::new();
+    let aliases = object::AliasBudget::default();
     for part in parts {
+        if !aliases.admits(part.text) {
+            return Err(BadInput::File(format!(
+                "{file}:{}: {}",
+                part.offset + 1,
+                object::AliasBudget::EXCEEDED
+            )));
+        }
         let list: Vec<Spanned<Written>> = object::from_yaml(part.text).map_err(|error| {
             let (line, column) = error.location().map_or((1, 1), |at| (at.line(), at.column()));
             let reason = object::reason(&error.to_string());

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value};
 use tartan_api::explain::{Place, RuleName};
 use tartan_api::meta::Source;
-use tartan_api::object;
+use tartan_api::object::{self, AliasBudget};
 use tartan_api::verb::LintRow;
 
 /// What is wrong with a setting.
@@ -16,14 +16,16 @@ enum Gap {
     AskedInPart,
     PortsPastProxy,
     OffForRoute,
+    Unread,
 }
 
 /// Returns the settings that leave a gap, of all documents as they are written.
 pub(super) fn gaps(documents: &[(Value, Source)]) -> Vec<LintRow> {
-    documents.iter().flat_map(|(document, source)| rows(document, source)).collect()
+    let aliases = AliasBudget::default();
+    documents.iter().flat_map(|(document, source)| rows(document, source, &aliases)).collect()
 }
 
-fn rows(document: &Value, source: &Source) -> Vec<LintRow> {
+fn rows(document: &Value, source: &Source, aliases: &AliasBudget) -> Vec<LintRow> {
     let mut found = BTreeSet::new();
     search(document, &mut found);
     if is_asked_in_part(document) {
@@ -32,6 +34,10 @@ fn rows(document: &Value, source: &Source) -> Vec<LintRow> {
     // A ConfigMap has the configuration of a mesh, or of Envoy, as text.
     let files = document.pointer("/data").and_then(Value::as_object).into_iter().flat_map(Map::values);
     for text in files.filter_map(Value::as_str) {
+        if !aliases.admits(text) {
+            found.insert(Gap::Unread);
+            continue;
+        }
         let file = object::from_yaml::<Value>(text);
         file.iter().for_each(|file| search(file, &mut found));
     }
@@ -59,6 +65,10 @@ impl Gap {
                 "PortsPastProxy",
                 "connections to some ports go past the proxy without a question; leave out excludeInboundPorts, and have \
                  includeInboundPorts be '*'",
+            ),
+            Gap::Unread => (
+                "AnalysisIncomplete",
+                "a text in its data was not checked, as it repeats itself too much by aliases; write the values out",
             ),
             Gap::OffForRoute => (
                 "AuthorizerOffForRoute",
@@ -118,7 +128,7 @@ fn is_asked_in_part(document: &Value) -> bool {
 }
 
 /// The object; a file that is none is called by its own name.
-fn name(document: &Value, source: &Source) -> Option<RuleName> {
+pub(super) fn name(document: &Value, source: &Source) -> Option<RuleName> {
     let text = |pointer: &str| document.pointer(pointer).and_then(Value::as_str);
     let file = Path::new(&source.file).file_stem().and_then(|name| name.to_str());
     let names = [text("/metadata/name"), file, Some("file")];

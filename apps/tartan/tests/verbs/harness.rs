@@ -371,6 +371,8 @@ fn answer(request: &Request, healthy: bool) -> Value {
              "rule": {"kind": "NetworkPolicy", "apiVersion": "projectcalico.org/v3", "namespace": "shop", "name": "web",
                       "index": 2, "source": {"file": "web.yaml", "line": 7}}},
         ]),
+        Request::GroupsLeftOut => json!(0),
+        Request::Unmatched { .. } | Request::Confirm => json!([]),
         Request::Graph => json!([
             {"from": {"names": ["shop/web"], "count": 1}, "to": {"names": ["shop/db"], "count": 1}, "protocol": "tcp",
              "ports": ["5432"]},

@@ -6,6 +6,7 @@ mod called;
 mod check;
 mod guide;
 mod harness;
+mod ignored;
 mod kubectl;
 mod mesh;
 mod objects;

@@ -3,6 +3,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use std::collections::BTreeSet;
+
 use tartan_api::object::Object;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{EndingConnection, GraphEdge, LintRow, Plan};
@@ -14,6 +16,7 @@ use crate::api::SocketApi;
 use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::query::View;
+use crate::state::update_of;
 
 /// How often the connections that staged policies would end are counted for metrics.
 const COUNTED: Duration = Duration::from_secs(60);
@@ -39,6 +42,26 @@ impl SocketApi {
     /// Rules that do not do what they seem to.
     pub(super) fn lint(&self) -> Result<Vec<LintRow>, Failure> {
         self.ask_world(World::lint_policies)
+    }
+
+    /// The selectors in these objects that would match nothing.
+    pub(super) fn unmatched(&self, objects: Vec<Object>) -> Result<Vec<LintRow>, Failure> {
+        let names: BTreeSet<String> = objects.iter().map(Object::name).collect();
+        let mut world = self.answer(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone())))?;
+        // An object that cannot be taken is refused when it is applied.
+        for update in objects.into_iter().filter_map(|object| update_of(object).ok()) {
+            let _ = world.apply(update);
+        }
+        world.finish_batch();
+        let rows = world.unmatched_selectors(&names);
+        drop(world);
+        trim_heap();
+        Ok(rows)
+    }
+
+    /// How many groups the graph leaves out.
+    pub(super) fn groups_left_out(&self) -> Result<u64, Failure> {
+        self.ask_world(World::groups_left_out)
     }
 
     /// Who may talk to whom.

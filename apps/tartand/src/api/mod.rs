@@ -1,6 +1,7 @@
 //! The agent's outside: its socket for the command line and the CNI plugin, and HTTP for monitoring.
 
 mod bgp_gauges;
+mod confirmation;
 mod forecasts;
 mod gauges;
 mod http;
@@ -25,14 +26,15 @@ use tartan_api::network::Network;
 use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, Left};
-use tartan_model::{PolicyObjectKind, Runtime};
+use tartan_model::{NodeName, PolicyObjectKind, Runtime};
 use tartan_rpc::{Client, Handler};
 
 pub use http::HttpApi;
 pub use observer::show_health;
 
+use crate::api::confirmation::Absentees;
 use crate::cluster::{
-    ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, object_key,
+    ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, Unconfirmed, object_key,
 };
 use crate::config::Config;
 use crate::containers::Containers;
@@ -109,7 +111,13 @@ impl SocketApi {
             }
             Request::MeshForget { node, force } => Ok(ok(&self.mesh()?.forget(&node, force)?)),
             Request::Macs => self.ask(Needs::NOTHING, |view| Ok(view.macs())),
-            Request::Plan { objects } => Ok(ok(&self.plan(objects)?)),
+            Request::Plan { mut objects } => {
+                // While the store is unreachable, the plan is for the objects as they are written.
+                objects.iter_mut().for_each(|object| drop(self.complete(object)));
+                Ok(ok(&self.plan(objects)?))
+            }
+            Request::Unmatched { objects } => Ok(ok(&self.unmatched(objects)?)),
+            Request::GroupsLeftOut => Ok(ok(&self.groups_left_out()?)),
             Request::Lint => Ok(ok(&self.lint()?)),
             Request::Graph => Ok(ok(&self.graph()?)),
             Request::Staged => Ok(ok(&self.staged()?)),
@@ -121,7 +129,8 @@ impl SocketApi {
             Request::Apply { objects } => Ok(ok(&self.apply(objects)?)),
             Request::Get { kind, name } => Ok(ok(&self.cluster.get(kind, name.as_deref())?)),
             Request::Delete { kind, name } => Ok(ok(&self.delete(kind, name)?)),
-            Request::Wait => Ok(ok(&self.cluster.wait_for_all()?)),
+            Request::Wait => self.wait_for_all().map(|_| ok(&())),
+            Request::Confirm => Ok(ok(&self.wait_for_all()?)),
             Request::Leave(leave) => Ok(ok(&self.leave(leave)?)),
             Request::StopMakingNetworks => {
                 self.containers.iter().for_each(|containers| containers.stop_making_networks());
@@ -294,6 +303,17 @@ impl SocketApi {
         }
     }
 
+    /// Waits for every node to confirm. Returns the nodes that are down.
+    fn wait_for_all(&self) -> Result<Vec<NodeName>, Failure> {
+        let Unconfirmed { late, absent } = self.cluster.wait_for_all()?;
+        let absentees = if absent.is_empty() {
+            Absentees::default()
+        } else {
+            self.answer(Needs::NOTHING, move |view| Absentees::find(view.state.world(), &absent))?
+        };
+        absentees.conclude(late)
+    }
+
     /// Fills in what is decided when an object is written first.
     fn complete(&self, object: &mut Object) -> Result<(), Failure> {
         let name = object.name();
@@ -302,10 +322,12 @@ impl SocketApi {
             Err(failure) if failure.code == FailureCode::NotFound => None,
             found => found?.pop(),
         };
-        network.complete(stored.as_ref().and_then(|stored| match stored {
+        let stored = stored.as_ref().and_then(|stored| match stored {
             Object::ClusterNetwork(stored) => Some(stored),
             _ => None,
-        }));
+        });
+        network.complete(stored);
+        network.record_encryption(stored);
         Ok(())
     }
 

@@ -9,8 +9,9 @@ use tartan_model::AttachmentKey;
 
 /// The most answers that are kept; all go when there are more.
 const MOST_ANSWERS: usize = 4096;
-/// The most questions on their way.
+/// The most questions on their way, and how many each proxy may ask even then.
 const MOST_QUESTIONS: usize = 1000;
+const GUARANTEED_QUESTIONS: usize = 16;
 
 /// What is known, whatever the client's port is. `W` is a request that waits for an answer.
 pub(super) struct Answers<W> {
@@ -44,7 +45,8 @@ impl<W> Answers<W> {
         if let Some(answer) = self.known.get(&question) {
             return Found::Answer(request, answer.clone());
         }
-        let is_full = self.waiting.len() >= MOST_QUESTIONS;
+        let mut own = self.waiting.keys().filter(|(_, other)| other.proxy == question.proxy);
+        let is_full = self.waiting.len() >= MOST_QUESTIONS && own.nth(GUARANTEED_QUESTIONS - 1).is_some();
         match self.waiting.entry((self.number, question)) {
             Entry::Occupied(mut waiting) => {
                 waiting.get_mut().push(request);
@@ -172,12 +174,13 @@ mod tests {
     #[test]
     fn there_are_so_many_answers_and_questions_and_no_more() {
         let mut answers = Answers::default();
-        let nth = |n: usize| question(&format!("c{n}"), "10.244.0.7", 0);
+        let nth = |n: usize| question("web", &format!("10.244.{}.{}", n / 256, n % 256), 0);
         for n in 0..MOST_QUESTIONS {
             assert!(matches!(answers.find(&nth(n), n), Found::Waits(Some(0))));
         }
         assert!(matches!(answers.find(&nth(MOST_QUESTIONS), 7), Found::Surplus(7)));
         assert!(matches!(answers.find(&nth(0), 8), Found::Waits(None)));
+        assert!(matches!(answers.find(&question("db", "10.244.0.7", 0), 9), Found::Waits(Some(0))));
         (0..=MOST_ANSWERS).for_each(|n| drop(answers.put(0, &nth(n), &other_account())));
         assert_eq!(answers.known.len(), 1);
     }

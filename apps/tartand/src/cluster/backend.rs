@@ -166,6 +166,15 @@ pub struct KnownNodes {
     pub lost: Option<std::time::Duration>,
 }
 
+/// The nodes that did not confirm that their kernels have every object.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Unconfirmed {
+    /// Nodes with a running agent, each as `NAME: REASON`.
+    pub late: Vec<String>,
+    /// Nodes whose agents do not respond.
+    pub absent: Vec<NodeId>,
+}
+
 /// Where connections to a port of a Service arrive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceTargets {
@@ -266,11 +275,11 @@ pub trait ClusterBackend: Send + Sync {
     /// When there is none, or the cluster's state cannot be reached.
     fn delete(&self, kind: ObjectKind, name: &str, is_remembered: &dyn Fn() -> bool) -> Result<(), Failure>;
 
-    /// Waits until every live agent has everything that is there now in its kernel.
+    /// Waits until every live agent has everything that is there now in its kernel, and returns the nodes that did not confirm.
     ///
     /// # Errors
-    /// When that takes too long.
-    fn wait_for_all(&self) -> Result<(), Failure>;
+    /// When the cluster's state cannot be reached.
+    fn wait_for_all(&self) -> Result<Unconfirmed, Failure>;
 
     /// Takes a node out of the cluster whose agent is dead, by its name or id.
     ///
@@ -302,6 +311,9 @@ pub trait ClusterBackend: Send + Sync {
 
 /// A mesh, for people.
 pub trait MeshControl {
+    /// The port of gossip, for UDP and TCP.
+    fn port(&self) -> tartan_model::Port;
+
     /// Who is in it.
     ///
     /// # Errors

@@ -22,7 +22,7 @@ use tartan_model::{AttachmentKey, Family, NetworkName, Node};
 pub use backend::{
     BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, EventSink,
     IdentityTaken, KnownNode, KnownNodes, LeaveDecision, Members, MeshControl, MeshCounters, MeshDrops,
-    NodeHealth, OwnEntry, Removal, ServiceTargets,
+    NodeHealth, OwnEntry, Removal, ServiceTargets, Unconfirmed,
 };
 pub(crate) use entry::object_key;
 pub use leave::LeaveRequest;

@@ -1,6 +1,7 @@
 //! Containers that run without Kubernetes: Docker's network driver, and what Docker and podman say of their containers.
 
 mod docker;
+mod internal;
 mod podman;
 
 use std::convert::Infallible;
@@ -22,6 +23,7 @@ use crate::config::ContainerConfig;
 use crate::event::Inbox;
 use crate::metrics::Metrics;
 use docker::{Docker, Driver, Watcher};
+pub use internal::InternalSubnets;
 use podman::Podman;
 
 /// dockerd starts containers at once, and waits for each answer.
@@ -30,6 +32,7 @@ const LIMITS: Limits = Limits { connections: 64, time: Duration::from_secs(20), 
 /// Serves container engines and asks them, with threads of its own. They end when this is dropped.
 pub struct Containers {
     podman: Podman,
+    internal: InternalSubnets,
     /// Whether the watcher of Docker makes the network `tartan`. Locked while it does.
     makes_networks: Arc<Mutex<bool>>,
     _driver: Serving,
@@ -65,10 +68,12 @@ impl Containers {
         let (running, ending) = channel();
         let has_joined = Arc::new(AtomicBool::new(false));
         let makes_networks = Arc::new(Mutex::new(true));
+        let internal = InternalSubnets::default();
         let docker = config.docker.as_deref().map(Docker::new);
         if let Some(docker) = docker.clone() {
             let (joined, makes) = (has_joined.clone(), makes_networks.clone());
-            let watcher = Watcher::new(docker, inbox.clone(), metrics.clone(), joined, makes, ending);
+            let watcher =
+                Watcher::new(docker, inbox.clone(), metrics.clone(), joined, makes, internal.clone(), ending);
             let watch = thread::Builder::new().name("docker".into()).spawn(move || watcher.run());
             watch.context("cannot start a thread")?;
         }
@@ -77,12 +82,17 @@ impl Containers {
         let driver = serve_within(&listen, Arc::new(driver), LIMITS).context("cannot serve Docker")?;
         let podman = Podman::new(config.podman.clone(), inbox);
         podman.resume();
-        Ok(Containers { podman, makes_networks, _driver: driver, _running: running })
+        Ok(Containers { podman, internal, makes_networks, _driver: driver, _running: running })
     }
 
     /// Makes no more networks in Docker, as somebody is about to remove them. Waits until none is being made.
     pub fn stop_making_networks(&self) {
         *self.makes_networks.lock().unwrap_or_else(PoisonError::into_inner) = false;
+    }
+
+    /// The subnets of Docker's internal networks.
+    pub fn internal_subnets(&self) -> InternalSubnets {
+        self.internal.clone()
     }
 
     /// Whether podman can be asked for labels.

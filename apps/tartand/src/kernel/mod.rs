@@ -164,7 +164,12 @@ impl<K: NodeKernel> KernelSync<K> {
         if needs.routes || (is_due && !self.view.other_routes.peers.is_empty()) {
             let rows = &self.view.rows;
             let is_in_sync = |scope: &Scope| rows.out_of_sync(&RowOwner::Scope(scope.clone())).is_empty();
-            self.view.other_routes = other_routes::find(&mut self.kernel, state.world(), is_in_sync);
+            let is_learned = |prefix| {
+                let mut all = rows.observed().rows.iter();
+                all.any(|row| matches!(row, Row::Route(route) if route.dst == prefix && tartan_decide::is_learned(route)))
+            };
+            self.view.other_routes =
+                other_routes::find(&mut self.kernel, state.world(), is_in_sync, is_learned);
         }
         if needs.kernel {
             self.view.rows.read_settings(&mut self.kernel);

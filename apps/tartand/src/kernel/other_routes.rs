@@ -27,11 +27,12 @@ pub(crate) struct OtherRoutes {
 }
 
 /// Finds the routes that packets to the pods of other nodes take instead of ours. `is_in_sync` tells whether the kernel has all
-/// routes to a peer.
+/// routes to a peer, and `is_learned` whether this node has installed a learned route to a prefix.
 pub(super) fn find(
     kernel: &mut impl NodeKernel,
     world: &World,
     is_in_sync: impl Fn(&Scope) -> bool,
+    is_learned: impl Fn(Cidr) -> bool,
 ) -> OtherRoutes {
     let mut peers = BTreeSet::new();
     let mut found: BTreeMap<Option<RouteMatch>, (NodeName, Cidr, usize)> = BTreeMap::new();
@@ -49,7 +50,13 @@ pub(super) fn find(
     }
     let messages = found
         .into_iter()
-        .map(|(taken, (peer, block, count))| describe(kernel, world, taken, &peer, block, count));
+        .map(|(taken, (peer, block, count))| match taken {
+            Some(RouteMatch { dst, table: MAIN, .. }) if is_learned(dst) => format!(
+                "packets to pods of {peer} ({block}) follow the route to {dst} that a BGP peer announces; see which \
+                 one, and reject the route with a BGPFilter: tartan bgp routes {dst}"
+            ),
+            taken => describe(kernel, world, taken, &peer, block, count),
+        });
     OtherRoutes { messages: messages.collect(), peers }
 }
 

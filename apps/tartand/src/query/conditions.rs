@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use tartan_api::network::Encryption;
 use tartan_api::verb::{BgpPeerRow, ConditionRow};
 use tartan_decide::{Condition, Phase, Scope};
 use tartan_handshake::Failure;
@@ -17,7 +16,7 @@ use crate::kernel::{RowOwner, describe};
 use crate::query::View;
 
 /// How many peers are named; of more the number.
-const MAX_NAMES: usize = 20;
+pub(super) const MAX_NAMES: usize = 20;
 
 /// A condition as it is reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +129,14 @@ impl View<'_> {
         }));
         reasons.extend(self.isolation(members));
         reasons
+    }
+
+    /// Why this node does not confirm that its kernel has every object. In a mesh the store is unavailable if the disk is full,
+    /// and the node then enforces objects from memory.
+    pub(crate) fn unconfirmed(&self) -> Vec<String> {
+        let is_mesh = self.cluster.kind() == "gossip";
+        let reasons = self.unfinished().into_iter().filter(|it| !is_mesh || it.code != "StoreUnavailable");
+        reasons.map(|report| report.message).collect()
     }
 
     /// What this node has not done yet of what it should.
@@ -324,6 +331,7 @@ impl View<'_> {
         reports.extend(self.sleeve_failures(false));
         reports.extend(self.shut_sleeves());
         reports.extend(self.unusable_ipsec());
+        reports.extend(self.unencrypted_peers());
         reports.extend(self.silent_proxies());
         reports.extend(self.open_egress_to_node());
         reports.extend(self.container_warnings());
@@ -349,57 +357,6 @@ impl View<'_> {
             );
             Report::new("BridgeFilterMissing", message)
         })
-    }
-
-    /// Why the sleeve does not do what networks call for. Those that cut this node off, as it cannot encrypt and has to, are
-    /// reasons; the others are warnings.
-    fn sleeve_failures(&self, cuts_off: bool) -> Vec<Report> {
-        let (world, status) = (self.state.world(), self.tunnel.status());
-        let has_password = status.end.is_some_and(|end| end.key.is_some());
-        let is_cut_off = world.encryption() == Encryption::Required && !has_password;
-        if !world.needs_sleeve() || is_cut_off != cuts_off {
-            return Vec::new();
-        }
-        let not_running = status.failure.as_ref().map(|failure| {
-            Report::new("SleeveNotRunning", format!("the sleeve carries no packets: {failure}"))
-        });
-        let password_failure = status.password_failure.as_ref().map(|failure| {
-            let effect = if has_password { "" } else { "; this node encrypts nothing" };
-            Report::new("PasswordFileUnusable", format!("{failure}{effect}"))
-        });
-        let key_failure = status
-            .key_failure
-            .as_ref()
-            .map(|failure| Report::new("NodeKeyUnusable", format!("{failure}; this node encrypts nothing")));
-        not_running.into_iter().chain(password_failure).chain(key_failure).collect()
-    }
-
-    /// Peers that do not answer in the sleeve, although they do by another path.
-    fn shut_sleeves(&self) -> Vec<Report> {
-        let world = self.state.world();
-        let answers = |peer: &NodeId| self.prober.engine().health(peer) == Health::Works;
-        let silent = world.path_faults().filter(|(peer, path, _)| *path == Path::Sleeve && answers(peer));
-        let silent: Vec<NodeId> = silent.map(|(peer, ..)| peer).collect();
-        self.about_peers(&silent, |peer| {
-            let port = world.node(peer)?.sleeve?.port;
-            let message = format!(
-                "it gets no packets at UDP port {port}, which the sleeve needs; let them pass between the nodes"
-            );
-            Some(Report::new("SleevePortShut", message))
-        })
-    }
-
-    /// Peers that encrypted packets reach by the sleeve, which carries none while no agent runs.
-    fn unusable_ipsec(&self) -> Option<Report> {
-        let world = self.state.world();
-        let mut peers = world.peers().filter_map(|peer| Some((&peer.name, world.ipsec_failure(peer)?)));
-        let (name, reason) = peers.next()?;
-        let mut message = format!("encrypted packets to peer {name} take the sleeve, not VXLAN: {reason}");
-        let more = peers.count();
-        if more > 0 {
-            message += &format!("; and {more} more peers: tartan peers");
-        }
-        Some(Report { code: "IpsecUnusable", message, count: 1 + more })
     }
 
     /// Pods that clients reach past a proxy which should ask about them.
@@ -446,7 +403,11 @@ impl View<'_> {
     }
 
     /// What is to be said of each of these peers, by its name as far as they are few.
-    fn about_peers(&self, peers: &[NodeId], say: impl Fn(&NodeId) -> Option<Report>) -> Vec<Report> {
+    pub(super) fn about_peers(
+        &self,
+        peers: &[NodeId],
+        say: impl Fn(&NodeId) -> Option<Report>,
+    ) -> Vec<Report> {
         let named = peers.iter().take(MAX_NAMES).filter_map(|peer| Some((peer, say(peer)?)));
         let name = |peer| self.state.world().name_of(peer);
         let named = named.map(|(peer, report)| Report {
@@ -579,5 +540,6 @@ fn is_about_objects(condition: &Condition) -> bool {
             | "ProfileMissing"
             | "PolicyRuleNotUnderstood"
             | "NodesLackKinds"
+            | "NodesLackProtections"
     )
 }

@@ -25,8 +25,23 @@ impl View<'_> {
                 "the initial sync with the store is not complete yet",
             ));
         }
-        let explained = self.state.world().explain(asked, self);
-        explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))
+        let world = self.state.world();
+        let assigned = |party: &Party| match party {
+            Party::Address(address) => Party::Address(world.assigned_address(*address)),
+            other => other.clone(),
+        };
+        let asked = Explain {
+            source: assigned(&asked.source),
+            destination: assigned(&asked.destination),
+            ..asked.clone()
+        };
+        let explained = world.explain(&asked, self);
+        let mut told =
+            explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))?;
+        if matches!(asked.destination, Party::Address(address) if world.is_group_address(address)) {
+            told.hint = Some("this does not say which pods receive it: each is evaluated as if it were addressed; ask about them".into());
+        }
+        Ok(told)
     }
 
     /// The same of a connection to a Service: that to the first pod behind it which is denied, or else to the first.

@@ -3,6 +3,7 @@
 mod conditions;
 mod containers;
 mod denied;
+mod encryption;
 mod explain;
 mod kubernetes;
 mod plan;

@@ -339,6 +339,7 @@ impl BgpSpeaker {
         (!links.is_empty()).then(|| PathsQuery {
             links,
             peers: self.peers.clone(),
+            facts: world.route_facts(),
             names: names(world).into_iter().map(|(address, name)| (address, name.clone())).collect(),
         })
     }

@@ -161,6 +161,7 @@ impl Routing {
                 }
                 None => self.kept.get(&prefix).cloned(),
             };
+            let route = route.filter(|_| !self.facts.bypasses_encryption(&prefix));
             kernel.set_rows(RowOwner::Rib(prefix), route.map(Row::Route).into_iter().collect());
         }
     }
@@ -177,6 +178,7 @@ impl Routing {
         if facts != self.facts {
             self.facts = facts;
             self.changed.extend(self.rib.routes().map(|(prefix, _)| *prefix));
+            self.changed.extend(self.kept.keys());
         }
     }
 
@@ -230,12 +232,14 @@ impl Routing {
         for (prefix, best) in rib.routes() {
             routes.insert(*prefix, facts.route(*prefix, best.next_hops.clone()));
         }
+        routes.retain(|prefix, _| !facts.bypasses_encryption(prefix));
         (routes.into_values().map(Row::Route).collect(), obstacles)
     }
 
     /// The routes as `tartan routes` shows them.
     pub(crate) fn report(&self, kernel: &KernelView) -> impl Iterator<Item = RouteRow> {
-        self.rib.routes().map(|(prefix, best)| {
+        let used = self.rib.routes().filter(|(prefix, _)| !self.facts.bypasses_encryption(prefix));
+        used.map(|(prefix, best)| {
             let route = self.route(prefix, best);
             let is_installed = kernel.has(&Row::Route(route.clone()));
             self.report_learned(&route, is_installed)

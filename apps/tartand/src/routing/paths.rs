@@ -7,7 +7,7 @@ use std::sync::mpsc::Receiver;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::BgpRouteRow;
 use tartan_bgp::{PathReport, Rejection};
-use tartan_decide::BgpPeer;
+use tartan_decide::{BgpPeer, RouteFacts};
 use tartan_host::NextHop;
 use tartan_model::{Cidr, IfName, NodeName};
 
@@ -23,6 +23,8 @@ pub(crate) struct PathsQuery {
     pub(super) links: Vec<LinkPaths>,
     /// The peers and what they may announce.
     pub(super) peers: BTreeMap<IpAddr, BgpPeer>,
+    /// Tells which routes would bypass the encryption.
+    pub(super) facts: RouteFacts,
     /// The names of the other nodes.
     pub(super) names: HashMap<IpAddr, NodeName>,
 }
@@ -96,6 +98,9 @@ impl PathsQuery {
         if !is_on_link(*next_hop, &on.networks) {
             return Some(format!("next hop {next_hop} is not on this node's link {}", on.link));
         }
+        if self.facts.bypasses_encryption(prefix) {
+            return Some("it would take packets between pods out of their encryption".into());
+        }
         // A default route has a reason of its own.
         if prefix.length() > 0 && prefix.contains(*next_hop) {
             return Some(format!("this node reaches it without {next_hop}, which is in it"));
@@ -147,6 +152,7 @@ mod tests {
         let query = PathsQuery {
             links: links.into_iter().map(link).collect(),
             peers: BTreeMap::from([(PEER.parse().unwrap(), peer)]),
+            facts: RouteFacts::default(),
             names: HashMap::new(),
         };
         query.rows()

@@ -18,6 +18,8 @@ pub enum TunnelEvent {
     Status(TunnelStatus),
     /// What is known of a peer.
     Peer(NodeId, PeerStatus),
+    /// A password is no longer in the file: the keys that the kernel has from an earlier agent must end.
+    PasswordWithdrawn,
 }
 
 /// How the sleeve is.
@@ -77,6 +79,9 @@ pub trait TunnelBackend: Send + Sync {
 
     /// Has the threads agree on new keys with a peer: the kernel has lost some.
     fn renew(&self, peer: NodeId);
+
+    /// Confirms that inherited keys were ended after [`TunnelEvent::PasswordWithdrawn`].
+    fn confirm_withdrawal(&self) {}
 
     /// What was counted.
     fn counters(&self) -> TunnelCounters;

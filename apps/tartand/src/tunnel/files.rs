@@ -2,8 +2,9 @@
 //! never written.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::Context;
@@ -11,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use tartan_decide::SleeveSetup;
 use tartan_model::{NodeId, PublicKey};
 use tracing::warn;
+
+use crate::tunnel::withdrawal::UsedPasswords;
 
 const MEMORY: &str = "sleeve.json";
 /// While it is being written.
@@ -26,6 +29,8 @@ pub(super) struct Memory {
     pub(super) setup: Option<SleeveSetup>,
     /// The keys by which peers were first met.
     pub(super) pins: BTreeMap<NodeId, PublicKey>,
+    /// Fingerprints of the passwords in use. Guesses could be checked against them, so only the owner may read the file.
+    pub(super) passwords: UsedPasswords,
 }
 
 impl Memory {
@@ -52,7 +57,11 @@ impl Memory {
     /// When the folder cannot be written to.
     pub(super) fn write(&self, state_dir: &Path) -> anyhow::Result<()> {
         let (path, new) = (state_dir.join(MEMORY), state_dir.join(UNFINISHED));
-        let written = fs::write(&new, serde_json::to_vec(self)?).and_then(|()| fs::rename(&new, &path));
+        let text = serde_json::to_vec(self)?;
+        // A file that is left over would keep its permissions.
+        let _ = fs::remove_file(&new);
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&new);
+        let written = file.and_then(|mut file| file.write_all(&text)).and_then(|()| fs::rename(&new, &path));
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
@@ -62,7 +71,7 @@ impl Memory {
     /// When the folder cannot be written to. There is no memory then.
     pub(super) fn supersede(&self, state_dir: &Path) -> anyhow::Result<()> {
         let (path, text) = (state_dir.join(MEMORY), serde_json::to_vec(self)?);
-        let write = || tartan_files::replace(&path, &text, 0o644);
+        let write = || tartan_files::replace(&path, &text, 0o600);
         // Removing the previous one may make room, too.
         let written =
             write().or_else(|error| fs::remove_file(&path).map_err(|_| error).and_then(|()| write()));
@@ -79,7 +88,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(Memory::read(folder.path()), Memory::default());
         let pins = [(NodeId::from_bytes([7; 16]), PublicKey::from_bytes([8; 32]))].into();
-        let memory = Memory { cluster: Some("example".into()), setup: None, pins };
+        let memory = Memory { cluster: Some("example".into()), pins, ..Memory::default() };
         memory.write(folder.path()).unwrap();
         assert_eq!(Memory::read(folder.path()), memory);
         fs::write(folder.path().join(MEMORY), "{").unwrap();

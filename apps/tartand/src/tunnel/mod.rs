@@ -9,6 +9,7 @@ mod handshakes;
 mod ipsec;
 mod keeper;
 mod thread;
+mod withdrawal;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,8 @@ pub(crate) struct Tunnel {
     is_stale: bool,
     /// All is known that the setup and the kernel's keys depend on.
     is_ready: bool,
+    /// A password was withdrawn, and the keys of an earlier agent have not been ended yet.
+    ends_inherited_keys: bool,
     status: TunnelStatus,
     peers: BTreeMap<NodeId, Peer>,
     /// Peers whose rows have to follow.
@@ -79,6 +82,7 @@ impl Tunnel {
             is_told: false,
             is_stale: true,
             is_ready: false,
+            ends_inherited_keys: false,
             status: TunnelStatus::default(),
             peers: BTreeMap::new(),
             changed: BTreeSet::new(),
@@ -108,6 +112,7 @@ impl Tunnel {
                 peer.status = status;
                 self.changed.insert(id);
             }
+            TunnelEvent::PasswordWithdrawn => self.ends_inherited_keys = true,
         }
     }
 
@@ -138,6 +143,15 @@ impl Tunnel {
             self.begin_ipsec(world.vxlan_ports(), &kernel.view().observed().rows);
         }
         let moment = now.duration_since(self.start);
+        if mem::take(&mut self.ends_inherited_keys) {
+            self.backend.confirm_withdrawal();
+            let inheriting = self.peers.iter_mut().filter(|(_, peer)| peer.status.protection.send.is_none());
+            for (id, peer) in inheriting {
+                peer.ipsec.iter_mut().for_each(|ipsec| ipsec.stop(moment));
+                peer.is_unsettled = true;
+                self.changed.insert(*id);
+            }
+        }
         let aged = self.peers.iter().filter(|(_, peer)| peer.deadline().is_some_and(|at| at <= moment));
         self.changed.extend(aged.map(|(id, _)| *id));
         for id in mem::take(&mut self.changed) {

@@ -65,6 +65,10 @@ impl TunnelBackend for TunnelThread {
         self.send(Input::Renew(peer));
     }
 
+    fn confirm_withdrawal(&self) {
+        self.send(Input::KeysEnded);
+    }
+
     fn counters(&self) -> TunnelCounters {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -55,6 +55,7 @@ pub(super) enum Input {
     Set(Option<SleeveSetup>),
     Confirm(NodeId, u64),
     Renew(NodeId),
+    KeysEnded,
     /// The cluster can be asked.
     Join(Arc<dyn ClusterBackend>),
     /// It has this id.
@@ -142,7 +143,10 @@ impl Worker {
         let of_keeper = self.keeper.as_ref().and_then(|keeper| keeper.due(now));
         let of_tunnel = self.keeper.as_ref().map(|_| self.look_at);
         let retry = self.failure.as_ref().map(|(_, at)| *at);
-        let due = [of_keeper, of_tunnel, retry, self.save_at].into_iter().flatten().min();
+        let due = [of_keeper, of_tunnel, retry, self.save_at, self.memory.passwords.due()]
+            .into_iter()
+            .flatten()
+            .min();
         due.map_or(LONGEST, |due| due.saturating_sub(now))
     }
 
@@ -152,6 +156,7 @@ impl Worker {
             Input::Set(setup) => self.set(setup),
             Input::Confirm(peer, revision) => self.keep(|keeper| keeper.confirm(peer, revision, now)),
             Input::Renew(peer) => self.keep(|keeper| keeper.renew(&peer, now)),
+            Input::KeysEnded => self.memory.passwords.note_ended(now),
             Input::Event(event) => self.keep(|keeper| keeper.receive(event, now)),
             Input::Join(cluster) => {
                 self.cluster = Some(cluster);
@@ -222,6 +227,12 @@ impl Worker {
                 self.look(now);
             }
             self.work(now);
+        }
+        if self.memory.passwords.take_withdrawal(now) {
+            (self.sink)(TunnelEvent::PasswordWithdrawn);
+        }
+        if self.memory.passwords.forget_withdrawn(now) {
+            self.save_at.get_or_insert(now + SAVE);
         }
         self.test_passwords();
         self.report_status();
@@ -361,6 +372,8 @@ impl Worker {
         let now = self.now();
         let (Some(keeper), Some(Ok(identity))) = (&mut self.keeper, &self.identity) else { return };
         let Credentials { cluster, passwords, has_esp } = credentials;
+        self.memory.passwords.note(&passwords, now);
+        self.save_at = Some(now);
         if self.shakes_in.as_ref() == Some(&cluster) {
             keeper.set_passwords(passwords, now);
             return;

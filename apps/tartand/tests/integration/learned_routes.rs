@@ -68,8 +68,8 @@ impl ClusterBackend for EmptyCluster {
     fn delete(&self, _: ObjectKind, _: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
         Ok(())
     }
-    fn wait_for_all(&self) -> Result<(), Failure> {
-        Ok(())
+    fn wait_for_all(&self) -> Result<tartand::cluster::Unconfirmed, Failure> {
+        Ok(tartand::cluster::Unconfirmed::default())
     }
     fn remove_node(&self, _: &str, _: KnownNodes) -> Result<Left, Removal> {
         Err(Removal::This)

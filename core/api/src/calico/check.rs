@@ -135,9 +135,27 @@ pub fn warnings(kind: ObjectKind, text: &str) -> Vec<Remark> {
         ObjectKind::BgpPeer => BgpPeer::UNSERVED,
         ObjectKind::IpPool => IpPool::UNSERVED,
         ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration) => return templates(text),
+        ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) => return felix_settings(text),
         _ => return Vec::new(),
     };
     Places::read(text).unserved(table, false).collect()
+}
+
+/// A remark on each setting of Felix that differs from Calico's default and has no effect.
+fn felix_settings(text: &str) -> Vec<Remark> {
+    let places = Places::read(text);
+    let remark = |(key, value): (&String, &Spanned<Value>)| {
+        let advice = super::felix_settings::advice(key, &value.value)?;
+        Some(places.remark(key, format!("{} has no effect: {advice}", key.escape_debug())))
+    };
+    let name =
+        places.metadata.as_ref().and_then(|keys| keys.get("name")?.value.as_str()).unwrap_or("default");
+    let is_unread = name != "default" && !name.starts_with("node.");
+    let unread = is_unread
+        .then(|| places.remark("name", "this object has no effect: name it default or node.NAME".into()));
+    let mut remarks: Vec<Remark> = places.spec.iter().flatten().filter_map(remark).chain(unread).collect();
+    remarks.sort_by_key(|remark| (remark.line, remark.column));
+    remarks
 }
 
 /// A remark on templates of host endpoints.

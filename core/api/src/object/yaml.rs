@@ -1,6 +1,10 @@
 //! Reads YAML as Kubernetes does, and words the parser's errors for people.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
 use serde::de::{DeserializeOwned, DeserializeSeed};
+use serde_json::Value;
 
 use crate::erased::{AnySeed, read_by};
 
@@ -23,13 +27,49 @@ pub fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, serde_saphyr::Err
 
 /// Runs the parser. It is compiled here, and not for every `T` of [`from_yaml`].
 fn parse<'de>(text: &'de str, seed: AnySeed<'_, 'de>) -> Result<(), serde_saphyr::Error> {
+    serde_saphyr::with_deserializer_from_str_with_options(text, options_for(text), |from| {
+        seed.deserialize(from)
+    })
+}
+
+fn options_for(text: &str) -> serde_saphyr::Options {
     let mut options = options();
     // The parser's own limits are for what aliases repeat. A list of a thousand pods has more, but never more than it has bytes.
     if let Some(budget) = &mut options.budget {
         budget.max_nodes = budget.max_nodes.max(text.len());
         budget.max_events = budget.max_events.max(2 * text.len());
     }
-    serde_saphyr::with_deserializer_from_str_with_options(text, options, |from| seed.deserialize(from))
+    options
+}
+
+/// Limits what aliases repeat in all documents together. The parser's own limit holds for one document at a time.
+#[derive(Debug, Clone, Default)]
+pub struct AliasBudget(Rc<Cell<usize>>);
+
+impl AliasBudget {
+    /// How many values aliases may add, beyond one for each byte of text.
+    const VALUES: usize = 250_000;
+    /// This many bytes of repeated text count as one value.
+    const BYTES_PER_VALUE: usize = 256;
+    /// The error message for when the budget is used up.
+    pub const EXCEEDED: &str = "too much to read: it repeats itself by aliases";
+
+    /// Charges a document to the budget, which clones share. Returns whether it may be read.
+    pub fn admits(&self, text: &str) -> bool {
+        if !text.contains('&') || !text.contains('*') {
+            return true;
+        }
+        let (spent, length) = (Rc::clone(&self.0), text.len());
+        if spent.get() <= AliasBudget::VALUES {
+            let options = options_for(text).with_budget_report(move |report| {
+                let values = report.nodes + report.total_scalar_bytes / AliasBudget::BYTES_PER_VALUE;
+                spent.set(spent.get() + values.saturating_sub(length));
+            });
+            // The caller reports syntax errors when it parses the document.
+            let _ = serde_saphyr::from_str_with_options::<Value>(text, options);
+        }
+        self.0.get() <= AliasBudget::VALUES
+    }
 }
 
 /// Names no place: the parser may report the line before.

@@ -6,13 +6,14 @@ use tartan_host::Scope as AddressScope;
 use tartan_host::nftables::TableFamily;
 use tartan_host::{
     Address, ElementValue, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows, Sysctl,
-    SysctlKey,
+    SysctlKey, receiver_tag,
 };
 use tartan_model::{
     Attachment, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Mac, Runtime, SleeveEnd,
 };
 
 use super::{GATEWAY_IPV4, GATEWAY_IPV6, carries, element, link_local, link_local_of, via};
+use crate::aliases::address_for;
 use crate::attach::is_first_of_podman;
 use crate::bandwidth::limit;
 use crate::{EndpointChoice, PodNetwork};
@@ -114,6 +115,7 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
     if choice.open {
         filter.extend(lower_guard(endpoint));
         filter.extend(lower_host_ports(endpoint));
+        filter.extend(lower_receiver(endpoint).filter(|_| choice.is_receiver));
         let local = endpoint.addresses.iter().filter(|_| choice.in_segment).copied();
         filter.extend(local.map(|address| element(TableFamily::Inet, ElementValue::LocalPod(address))));
     } else if choice.awaits_labels {
@@ -140,6 +142,14 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
     rows.extend(filter);
     rows.extend(endpoint.addresses.iter().flat_map(|address| lower_routed(choice, *address)));
     rows
+}
+
+/// The tags that stray frames get at a bridged pod's port.
+fn lower_receiver(endpoint: &Endpoint) -> impl Iterator<Item = Row> {
+    Family::ALL.into_iter().filter_map(|family| {
+        let tag = receiver_tag(address_for(family, &endpoint.addresses)?);
+        Some(element(TableFamily::Bridge, ElementValue::Receiver(endpoint.link.clone(), family, tag)))
+    })
 }
 
 /// The ports of the node that lead to a pod, and its way back to itself through them.

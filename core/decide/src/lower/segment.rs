@@ -5,10 +5,13 @@ use std::net::IpAddr;
 
 use tartan_api::network::VxlanDriver;
 use tartan_host::Scope as AddressScope;
-use tartan_host::{Address, Fdb, Flood, LinkKind, Neighbor, PortMac, Route, RouteKind, Row};
+use tartan_host::nftables::TableFamily;
+use tartan_host::{
+    Address, ElementValue, Fdb, Flood, LinkKind, Neighbor, PortMac, Route, RouteKind, Row, TUNNEL_TAG,
+};
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Path};
 
-use super::{CATCH_METRIC, device};
+use super::{CATCH_METRIC, device, element};
 use crate::segment::vxlan_port;
 use crate::{NetworkChoice, PeerRoutes, PeerStations, SegmentChoice};
 
@@ -27,7 +30,15 @@ pub(super) fn lower_segment(network: &NetworkChoice, segment: &SegmentChoice, br
         onto(bridge, range, own.map(tartan_ipam::own_address))
     });
     let routes = routes.map(|route| Row::Route(Route { metric: CATCH_METRIC, ..route }));
-    sleeve.into_iter().chain(gateways).chain(routes).collect()
+    let vxlan =
+        network.locals.iter().map(|local| vxlan_port(network.vni, network.driver, Family::of(*local)));
+    let tunnels: BTreeSet<IfName> = vxlan.chain(segment.has_sleeve.then_some(IfName::SEGMENT)).collect();
+    let tags = tunnels.into_iter().filter(|_| segment.peers_evaluate_strays).flat_map(|port| {
+        let tag =
+            |family| element(TableFamily::Bridge, ElementValue::Receiver(port.clone(), family, TUNNEL_TAG));
+        Family::ALL.map(tag)
+    });
+    sleeve.into_iter().chain(gateways).chain(routes).chain(tags).collect()
 }
 
 /// What is reached at a peer in a segment, by the path that its frames take.

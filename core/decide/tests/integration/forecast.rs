@@ -11,8 +11,7 @@ use tartan_model::RouterLink;
 use crate::facts::{THIS, attach, block, id, name, networks, node, uplink, world};
 
 /// Calico's ports that stay open, and that of the agents, end these ranges of others.
-const CLOSED: [&str; 8] =
-    ["1-21", "23-178", "180-2378", "2381-5472", "5474-6442", "6444-6665", "6668-8473", "8475-65535"];
+const CLOSED: [&str; 7] = ["1-21", "23-178", "180-2378", "2381-5472", "5474-6442", "6444-6665", "6668-65535"];
 
 fn object(kind: &str, spec: &str) -> Update {
     let text = format!(

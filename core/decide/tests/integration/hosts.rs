@@ -109,9 +109,23 @@ fn every_node_is_an_endpoint_where_calico_would_make_it_one() {
 }
 
 #[test]
+fn older_nodes_are_named_where_they_lack_protections() {
+    let mut world = cluster([Update::Node(id(3), Some(node(3, &[4])))]);
+    let network = world.networks().next().unwrap().clone();
+    for (encryption, is_named) in [("required", true), ("off", false)] {
+        let encryption = serde_json::from_value(encryption.into()).unwrap();
+        let changed = tartan_api::network::Network { encryption, policy: false, ..network.clone() };
+        learn(&mut world, [Update::Network(network.name.clone(), Some(changed))]);
+        assert_eq!(codes(&world).contains(&"NodesLackProtections"), is_named, "{encryption:?}");
+    }
+}
+
+#[test]
 fn what_holds_the_cluster_together_stays_open() {
     let mut world = cluster([object("HostEndpoint", "every", "node: n1, interfaceName: '*'")]);
     let has = |world: &World, text: &str| opens(world).contains(&format!("policy open {text}"));
+    assert!(!has(&world, "from 0.0.0.0/0 protocol 6 port 8474"), "only a mesh gossips");
+    learn(&mut world, [Update::GossipsAt(tartan_model::Port::new(8474).unwrap())]);
     for text in [
         "from 0.0.0.0/0 protocol 6 port 22",
         "to ::/0 protocol 17 port 53",

@@ -66,6 +66,11 @@ pub(super) struct Meeting {
     pub(super) what: usize,
 }
 
+/// Returns how many groups an analysis leaves out, as there are more than [`MOST_GROUPS`] in a family.
+pub fn groups_left_out<K: Key>(of: &Survey<'_, K>) -> u64 {
+    Family::ALL.into_iter().map(|family| Groups::of(&[of], family).left_out).sum()
+}
+
 impl<'a> Groups<'a> {
     /// Groups those whom all surveys know, pods first. Every survey knows every address.
     pub(super) fn of<K: Key>(surveys: &[&Survey<'a, K>], family: Family) -> Groups<'a> {

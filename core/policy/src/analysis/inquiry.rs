@@ -41,10 +41,16 @@ struct Fit {
 /// How the rules about a group distinguish others in a direction.
 pub(super) struct Distinction {
     /// One of each class of groups that they do not distinguish.
-    pub(super) representatives: Vec<usize>,
+    pub(super) representatives: Vec<Representative>,
     /// The class of each group; None of a party that is asked about itself.
     pub(super) classes: Vec<Option<usize>>,
-    /// Ports that they do not distinguish: protocol, first and last.
+}
+
+/// A group that stands for its class, and the ports that are worth asking about it. Only the rules that can match the class cut
+/// its ports, so many rules with an address and a port each do not multiply.
+pub(super) struct Representative {
+    pub(super) group: usize,
+    /// Ports that the rules do not distinguish: protocol, first and last.
     pub(super) ports: Vec<(u8, u16, u16)>,
     /// Clients' ports, of which each stands for others.
     pub(super) client_ports: BTreeSet<u16>,
@@ -131,12 +137,24 @@ impl<'a, K: Key> Inquiry<'a, K> {
             let next = representatives.len();
             let number = *numbers.entry(class).or_insert(next);
             if number == next {
-                representatives.push(other);
+                let fits = |remote: &Remote| {
+                    let both = self.fitting.get(remote).and_then(|groups| groups.get(other));
+                    both.is_none_or(|both| {
+                        both.iter().any(|fit| fit.is_it || fit.calls_ports && !names.is_empty())
+                    })
+                };
+                let may_match = |rule: &&Rule| {
+                    let is_certain =
+                        occupants.len() == 1 && rule.certificate.is_none() && rule.call.is_none();
+                    !is_certain || rule.remotes.as_ref().is_none_or(|remotes| remotes.iter().any(fits))
+                };
+                let matching: Vec<&Rule> = rules.iter().filter(may_match).collect();
+                let (ports, client_ports) = (self.ports(&matching), self.client_ports(&matching));
+                representatives.push(Representative { group: other, ports, client_ports });
             }
             classes.push(Some(number));
         }
-        let (ports, client_ports) = (self.ports(&rules), self.client_ports(&rules));
-        Some(Distinction { representatives, classes, ports, client_ports })
+        Some(Distinction { representatives, classes })
     }
 
     /// What the rules about a group say of a connection with another; None of one that is alone with itself.
@@ -205,7 +223,7 @@ impl<'a, K: Key> Inquiry<'a, K> {
     }
 
     /// The ports of all protocols, cut where one of these rules begins or ends to be about them.
-    fn ports(&self, rules: &[Rule]) -> Vec<(u8, u16, u16)> {
+    fn ports(&self, rules: &[&Rule]) -> Vec<(u8, u16, u16)> {
         let begins = |protocol: &u8| (*protocol, BTreeSet::from([first_port(*protocol)]));
         let mut begins: BTreeMap<u8, BTreeSet<u16>> = self.protocols.iter().map(begins).collect();
         for traffic in rules.iter().filter_map(|rule| rule.traffic.as_ref()).flatten() {
@@ -223,7 +241,7 @@ impl<'a, K: Key> Inquiry<'a, K> {
     }
 
     /// A usual client's port, and one of each piece that these rules cut their ports into.
-    fn client_ports(&self, rules: &[Rule]) -> BTreeSet<u16> {
+    fn client_ports(&self, rules: &[&Rule]) -> BTreeSet<u16> {
         let traffic = rules.iter().filter_map(|rule| rule.traffic.as_ref()).flatten();
         let edges = traffic.flat_map(|traffic| self.edges(&traffic.client, traffic.protocol));
         edges.chain([USUAL_CLIENT_PORT]).collect()

@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use tartan_api::istio::{HBONE, PROXY_LABEL, has_proxy};
 use tartan_model::{Direction, Family, Stage, Verdict};
 
-use super::groups::{Groups, Kind};
-use super::inquiry::{Inquiry, protocols};
-use super::{Finding, Survey};
+use super::groups::{Groups, Kind, groups_left_out};
+use super::inquiry::{Inquiry, Representative, protocols};
+use super::{Finding, MOST_GROUPS, Survey};
+use crate::authorization::is_implied;
 use crate::engine::{Engine, Key};
 use crate::explain::{Flow, USUAL_CLIENT_PORT};
 use crate::form::{Action, Endpoint, Policy, PolicyId, Remote, Rule, TCP, Traffic};
@@ -49,6 +50,8 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     }
     let mut findings: Vec<Finding> = of.book.written().flat_map(|policy| effects.findings(policy)).collect();
     findings.extend(of.book.written().filter_map(|policy| nobody_asks(of.book.engine(), policy)));
+    findings.extend(effects.is_partial.then(|| incomplete(of)).flatten());
+    findings.extend(super::unmatched::group_denials(of));
     findings.extend(effects.shutting);
     findings.extend(effects.unanswered.difference(&effects.allowing).cloned().map(answers_denied));
     findings.sort_unstable();
@@ -135,10 +138,12 @@ impl Effects {
         let seen = others.filter(|(other, _)| direction == Direction::Egress || is_seen(*other));
         let seen: BTreeSet<usize> = seen.filter_map(|(_, class)| *class).collect();
         let all = distinction.representatives.into_iter().enumerate();
-        for (_, other) in all.filter(|(class, _)| seen.contains(class)) {
+        for (_, Representative { group: other, ports, client_ports }) in
+            all.filter(|(class, _)| seen.contains(class))
+        {
             let (mut is_let_in, mut shut_by) = (false, None);
-            for (protocol, first, last) in &distinction.ports {
-                for client_port in &distinction.client_ports {
+            for (protocol, first, last) in &ports {
+                for client_port in &client_ports {
                     let asked = (*protocol, *first, *client_port);
                     let Some(told) = inquiry.ask((mine, direction), other, asked) else { continue };
                     let is_tcp = *protocol == TCP;
@@ -171,15 +176,14 @@ impl Effects {
     fn findings(&self, policy: &Policy) -> Vec<Finding> {
         let id = || policy.id.clone();
         if !self.is_partial && !self.selecting.contains(&policy.id) {
-            let message = format!("it is about nobody: no endpoint fits {}", policy.selector);
-            let selector = Some(policy.selector.clone());
-            return vec![Finding { policy: id(), rule: None, code: MATCHES_NOTHING, message, selector }];
+            return vec![selects_nobody(policy)];
         }
         let mut findings = Vec::new();
         for direction in Direction::ALL {
             let rules = policy.rules(direction).unwrap_or_default();
             for same in rules.chunk_by(|one, next| one.number == next.number) {
-                let Some(number) = same.first().map(|rule| rule.number) else { continue };
+                let written = same.first().filter(|rule| !is_implied(policy, rule));
+                let Some(number) = written.map(|rule| rule.number) else { continue };
                 let decides = self.deciding.contains(&(policy.id.clone(), direction, number));
                 if let Some((code, message, selector)) = self.about(rules, same, decides) {
                     let message = format!("{direction} rule {number} {message}");
@@ -225,6 +229,39 @@ fn takes_tunnels<K: Key>(engine: &Engine<K>, pod: &Endpoint) -> bool {
     engine.mesh_role(pod).is_ambient && !has_proxy(&pod.labels)
 }
 
+pub(super) fn selects_nobody(policy: &Policy) -> Finding {
+    let message = format!("selector {} matches no endpoint", policy.selector);
+    let selector = Some(policy.selector.clone());
+    Finding { policy: policy.id.clone(), rule: None, code: MATCHES_NOTHING, message, selector }
+}
+
+pub(super) fn unmatched_rule(
+    policy: &Policy,
+    direction: Direction,
+    number: usize,
+    selector: Selector,
+) -> Finding {
+    let message = format!("{direction} rule {number} has a selector that matches nothing: {selector}");
+    Finding {
+        policy: policy.id.clone(),
+        rule: Some(number),
+        code: MATCHES_NOTHING,
+        message,
+        selector: Some(selector),
+    }
+}
+
+/// Says that the analysis was cut short. It is filed under the policy with the most rules, which is the likely cause.
+fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
+    let policy = of.book.written().max_by_key(|policy| policy.all_rules().count())?.id.clone();
+    let message = format!(
+        "no policy was checked for rules without effect: the policies distinguish more than {MOST_GROUPS} groups of pods \
+         and addresses, so {} groups were left out; lint fewer files at a time, or put addresses into a network set",
+        groups_left_out(of)
+    );
+    Some(Finding { policy, rule: None, code: "AnalysisIncomplete", message, selector: None })
+}
+
 fn answers_denied(policy: PolicyId) -> Finding {
     let message = "it has doNotTrack and lets packets pass whose answers no rule allows; write rules for them in the \
                    other direction, as {action: Allow, protocol: TCP, source: {ports: [80]}} for a server";
@@ -263,7 +300,7 @@ fn waypoint_shut_out<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family)
 }
 
 /// The selectors of a rule, each alone.
-fn selectors(rule: &Rule) -> Vec<Remote> {
+pub(super) fn selectors(rule: &Rule) -> Vec<Remote> {
     let remotes = rule.own.iter().chain(rule.remotes.iter().flatten());
     let alone = remotes.filter(|remote| remote.selector.is_some()).map(|remote| Remote {
         selector: remote.selector.clone(),

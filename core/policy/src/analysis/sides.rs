@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tartan_model::{Direction, Verdict};
 
 use super::groups::Groups;
-use super::inquiry::Inquiry;
+use super::inquiry::{Inquiry, Representative};
 use super::numbered::Numbered;
 use super::spans::{Span, first_port, marked, overlay, push};
 use super::{AskedEnds, Decider, Survey};
@@ -73,9 +73,9 @@ impl Sides {
             };
             let open = groups.get(mine).and_then(|group| group.node).map(|node| open(node, direction));
             let open = open.map(|ports| marked(protocols, &ports)).unwrap_or_default();
-            let hear = |other: &usize| {
+            let hear = |Representative { group: other, ports, .. }: &Representative| {
                 let mut line = Vec::new();
-                for &(protocol, first, last) in &distinction.ports {
+                for &(protocol, first, last) in ports {
                     let asked = (protocol, first, USUAL_CLIENT_PORT);
                     let says = inquiry.ask((mine, direction), *other, asked).map_or(nobody, |told| {
                         // Behind the last tier nobody decides.

@@ -27,8 +27,8 @@ impl<K: Key> Engine<K> {
         let was_host = before.is_some_and(Endpoint::is_host);
         let set = endpoint.as_ref().filter(|new| new.is_host()).map(as_set);
         let addresses = before.into_iter().chain(&endpoint).flat_map(|endpoint| &endpoint.addresses);
-        let far: BTreeMap<IpAddr, Option<IdentityId>> =
-            addresses.map(|address| (*address, self.far(*address))).collect();
+        let far: BTreeMap<IpAddr, [Option<IdentityId>; 2]> =
+            addresses.map(|address| (*address, self.remote_identities(*address))).collect();
         let mut meets_own = slot.is_some_and(|slot| self.meets_own_conditions(slot));
         if let Some(slot) = slot {
             touched.extend(self.touched_at(slot));
@@ -50,8 +50,11 @@ impl<K: Key> Engine<K> {
             self.endpoints.release(slot);
         }
         changes.peer_set_entries.extend(touched);
-        changes.remote_pods =
-            far.into_iter().filter(|(at, was)| self.far(*at) != *was).map(|(at, _)| at).collect();
+        changes.remote_pods = far
+            .into_iter()
+            .filter(|(at, was)| self.remote_identities(*at) != *was)
+            .map(|(at, _)| at)
+            .collect();
         if called && !same_ports {
             self.identify_all(&mut changes);
         }

@@ -34,8 +34,10 @@ impl<K: Key> Engine<K> {
             }
             let before = known.identities;
             let (key, is_remote) = (known.key.clone(), !known.endpoint.local);
+            let is_in_segment = |address| self.segment.iter().any(|range| range.contains(address));
+            let is_in_segment = known.endpoint.addresses.iter().copied().any(is_in_segment);
             let now = Direction::ALL.map(|direction| {
-                let judges = !is_remote || direction == Direction::Ingress;
+                let judges = !is_remote || is_in_segment || direction == Direction::Ingress;
                 judges.then(|| self.acquire_identity(slot, direction, changes)).flatten()
             });
             for id in before.into_iter().flatten() {

@@ -85,7 +85,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Whether only pods of this node are judged by these remotes.
-    pub(super) fn tells_only_local(&self, id: PeerSetId) -> bool {
+    pub fn tells_only_local(&self, id: PeerSetId) -> bool {
         self.peer_sets.get(&id).is_some_and(|set| set.definition.from_here)
     }
 

@@ -16,8 +16,8 @@ use crate::peer_set::{PeerSetView, Present};
 use crate::ports::PortNames;
 
 impl<K: Key> Engine<K> {
-    /// The identities of an endpoint by direction; of one on another node only that for what it receives, of a host endpoint
-    /// none.
+    /// The identities of an endpoint by direction; of a host endpoint none. A remote pod has one for egress only in a
+    /// segment.
     pub fn identities_of(&self, key: &K) -> [Option<IdentityId>; 2] {
         let known = self.slots.get(key).and_then(|slot| self.endpoints.get(*slot));
         known.map_or([None, None], |known| known.identities)
@@ -29,16 +29,16 @@ impl<K: Key> Engine<K> {
         self.slots.get(key).and_then(|slot| self.hosts.get(slot)).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The identity of an endpoint of another node by its address, for what it receives from endpoints of this one. If two
-    /// say that they have it, it is that of one of them: the node where it is judges again.
-    pub fn far(&self, address: IpAddr) -> Option<IdentityId> {
-        let slots = self.by_address.get(&address)?;
-        let known = slots.iter().filter_map(|slot| self.endpoints.get(*slot));
-        let known = known.filter(|known| !known.endpoint.is_host());
-        if known.clone().any(|known| known.endpoint.local) {
-            return None;
+    /// The identities of the remote pod at an address, by direction. If two pods claim the address, each is that of one of them:
+    /// the pod's own node evaluates again.
+    pub fn remote_identities(&self, address: IpAddr) -> [Option<IdentityId>; 2] {
+        let slots = self.by_address.get(&address).into_iter().flatten();
+        let known = slots.filter_map(|slot| self.endpoints.get(*slot));
+        let pods = known.filter(|known| !known.endpoint.is_host());
+        if pods.clone().any(|known| known.endpoint.local) {
+            return [None, None];
         }
-        known.flat_map(|known| known.identities).flatten().min()
+        [0, 1].map(|direction| pods.clone().filter_map(|known| *known.identities.get(direction)?).min())
     }
 
     /// The labels of a namespace, if there is an object of it.
@@ -101,6 +101,17 @@ impl<K: Key> Engine<K> {
         // Who has the address is not known for certain if two say so: it is allowed what both are.
         let judgement = judged.max()?;
         (judgement != remotes.judge_address(address, &self.address_sets)).then_some(judgement)
+    }
+
+    /// The verdict of a peer set for an address, with or without an entry.
+    pub fn judgement(&self, id: PeerSetId, address: IpAddr) -> Option<Judgement> {
+        let by_address = || Some(self.peer_sets.get(&id)?.judge_address(address, &self.address_sets));
+        self.member(id, address).or_else(by_address)
+    }
+
+    /// The peer sets in use.
+    pub fn peer_set_ids(&self) -> impl Iterator<Item = PeerSetId> {
+        self.peer_sets.keys().copied()
     }
 
     /// Everything there is to look at: what a first change would give.

@@ -19,6 +19,11 @@ use super::{Call, Cluster, Flow, Pod};
 pub(super) fn verdict(cluster: &Cluster, flow: &Flow, call: Call<'_>) -> Verdict {
     let is_judged = cluster.service_mesh && flow.protocol == TCP;
     let Some(pod) = cluster.pod_at(flow.to).filter(|_| is_judged) else { return Verdict::Allow };
+    // The sidecar's own ports are not redirected to it.
+    let has_sidecar = pod.labels.get(PROXY_LABEL).is_some_and(|proxy| proxy == "istio");
+    if has_sidecar && matches!(flow.port, 15020 | 15021 | 15090) {
+        return Verdict::Allow;
+    }
     let about = |action: AuthorizationAction| {
         let all = cluster.objects.iter().filter_map(|object| match object {
             PolicyObject::AuthorizationPolicy(policy) => Some(policy),
@@ -60,7 +65,7 @@ impl Cluster {
         [(&pod.labels, false), (&namespace, true)].into_iter().any(|(labels, is_inherited)| {
             let is = |key: &str, value: &str| labels.get(key).is_some_and(|found| found == value);
             let has_sidecar = is("istio-injection", "enabled")
-                || labels.contains_key("istio.io/rev")
+                || labels.contains_key("istio.io/rev") && !stays_out("sidecar.istio.io/inject", "false")
                 || labels.contains_key(PROXY_LABEL);
             let is_ambient = is("istio.io/dataplane-mode", "ambient");
             has_sidecar && !(is_inherited && stays_out("sidecar.istio.io/inject", "false"))

@@ -329,6 +329,33 @@ fn istios_policies_for_the_mesh_are_not_about_pods_that_stay_out() {
     }
 }
 
+/// istiod has the label of its revision, and no proxy.
+#[test]
+fn istios_policies_for_the_mesh_are_not_about_its_control_plane() {
+    let mut book = book(&istios("nothing", "{}").replace("shop", "istio-system"));
+    let revision = ("istio.io/rev", "default");
+    book.set_endpoint(&"web", Some(pod("web", WEB, &[revision])));
+    assert_eq!(book.explain(&flow(FRONTEND, 15012)).verdict, Verdict::Deny);
+    book.set_endpoint(&"web", Some(pod("web", WEB, &[revision, ("sidecar.istio.io/inject", "false")])));
+    assert_eq!(book.explain(&flow(FRONTEND, 15012)).verdict, Verdict::Allow);
+}
+
+#[test]
+fn istios_policies_leave_the_ports_of_its_proxy_open() {
+    for spec in ["{}", "{action: DENY, rules: [{}]}"] {
+        let mut book = book(&istios("a", spec));
+        let open = |book: &Book| {
+            [15020, 15021, 15090, 15022]
+                .map(|port| book.explain(&flow(FRONTEND, port)).verdict == Verdict::Allow)
+        };
+        assert_eq!(open(&book), [false; 4], "another proxy: {spec}");
+        book.set_endpoint(&"web", Some(pod("web", WEB, &[(PROXY_LABEL, "istio")])));
+        assert_eq!(open(&book), [true, true, true, false], "{spec}");
+        put(&mut book, &to_web("{action: Deny}"));
+        assert_eq!(open(&book), [false; 4], "other policies still hold: {spec}");
+    }
+}
+
 /// In ambient mode connections to all ports arrive at one, behind which ztunnel tells them apart.
 #[test]
 fn istios_rules_about_ports_leave_tunnels_open() {

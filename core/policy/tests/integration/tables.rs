@@ -83,7 +83,7 @@ impl Tables {
             }
         }
         for address in &changes.remote_pods {
-            put(&mut self.far, *address, engine.far(*address));
+            put(&mut self.far, *address, engine.remote_identities(*address)[0]);
         }
         for id in &changes.identities {
             put(&mut self.identities, *id, engine.identity(*id).cloned());

@@ -18,6 +18,8 @@ use crate::{KernelError, Refused};
 /// The table and the chain, which have these names in both families.
 const TABLE: &str = "filter";
 const CHAIN: &str = "DOCKER-USER";
+/// The chain that jumps there.
+const FORWARD: &str = "FORWARD";
 /// Identifies the rule, also after `iptables-restore` has encoded it in another way.
 const COMMENT: &str = "tartan";
 /// The length of a comment (linux/netfilter/xt_comment.h, `XT_MAX_COMMENT_LEN`).
@@ -71,6 +73,32 @@ impl UserChains {
     }
 }
 
+/// Whether Docker filters a family, and its chain `FORWARD` is there to get a policy.
+///
+/// # Errors
+/// When the kernel cannot be read.
+pub(super) fn filters(nft: &mut Nftables, family: Family) -> Result<bool, KernelError> {
+    let mut has = |chain| {
+        nft.has(
+            kind::GETCHAIN,
+            foreign::number_of(family),
+            &Attributes::default().text(1, TABLE).text(3, chain),
+        )
+    };
+    Ok(has(CHAIN)? && has(FORWARD)?)
+}
+
+/// Sets the policy of `FORWARD` to DROP, which is 0 (NFTA_CHAIN_POLICY).
+///
+/// # Errors
+/// When the kernel refuses.
+pub(super) fn drop_by_default(nft: &mut Nftables, family: Family) -> Result<(), Refused> {
+    let mut batch = Batch::default();
+    let chain = Attributes::default().text(1, TABLE).text(3, FORWARD).number(5, 0);
+    batch.push_number(kind::NEWCHAIN, foreign::number_of(family), 0, chain);
+    nft.commit(&batch).map_err(first)
+}
+
 /// Whether our rule is in the chain of a family.
 ///
 /// # Errors
@@ -98,15 +126,16 @@ pub(crate) fn place(family: Family) -> String {
     format!("rule in chain {CHAIN} of table {family} {TABLE}")
 }
 
-/// Whether a notification is about the chain or a rule in it.
+/// Whether a notification is about the chain, a rule in it, or the chain `FORWARD`.
 pub(super) fn is_concerned(message: &Message<'_>) -> bool {
-    let name = match socket::kind_of(message) {
-        Some(kind::NEWCHAIN | kind::DELCHAIN) => 3,
-        Some(kind::NEWRULE | kind::DELRULE) => 2,
+    let (attribute, chains): (u16, &[&str]) = match socket::kind_of(message) {
+        Some(kind::NEWCHAIN | kind::DELCHAIN) => (3, &[CHAIN, FORWARD]),
+        Some(kind::NEWRULE | kind::DELRULE) => (2, &[CHAIN]),
         _ => return false,
     };
+    let is_about = |body: &[u8]| text(body, attribute).is_some_and(|chain| chains.contains(&chain));
     foreign::family(message.byte(0)).is_some()
-        && socket::body(message).is_some_and(|body| text(body, name) == Some(CHAIN) && is_in_table(body))
+        && socket::body(message).is_some_and(|body| is_about(body) && is_in_table(body))
 }
 
 /// Whether a rule is ours.

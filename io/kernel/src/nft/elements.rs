@@ -1,11 +1,11 @@
 //! Elements of our sets, and what packets were counted in them.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use netlink_packet_core::NLM_F_CREATE;
 use tartan_host::nftables::TableFamily;
 use tartan_host::{Element, ElementValue, Protocol, TABLE};
-use tartan_model::{Cidr, IfName, Mac, Vni};
+use tartan_model::{Cidr, Family, IfName, Mac, Vni};
 
 use super::kind;
 use super::socket::Batch;
@@ -45,13 +45,16 @@ pub(super) fn write_some(batch: &mut Batch, put: bool, elements: &[&Element]) ->
 fn keys(member: &ElementValue) -> Attributes {
     let value = |bytes: &[u8]| Attributes::default().bytes(VALUE, bytes);
     let key = |bytes: &[u8]| Attributes::default().nested(KEY, value(bytes));
+    let ranges = |from: &Cidr, to: &Cidr| {
+        let pair = |from, to| [octets(from), octets(to)].concat();
+        key(&pair(from.first(), to.first())).nested(KEY_END, value(&pair(from.last(), to.last())))
+    };
     match member {
         ElementValue::Masquerade(from, to)
         | ElementValue::NoMasquerade(from, to)
-        | ElementValue::CrossNetwork(from, to) => {
-            let pair = |from, to| [octets(from), octets(to)].concat();
-            key(&pair(from.first(), to.first())).nested(KEY_END, value(&pair(from.last(), to.last())))
-        }
+        | ElementValue::CrossNetwork(from, to) => ranges(from, to),
+        ElementValue::EncryptedRange(range) => ranges(range, range),
+        ElementValue::Receiver(_, _, tag) => key(&encode(member)).nested(DATA, value(&tag.octets())),
         ElementValue::HostPort { to, .. } => {
             key(&encode(member)).nested(DATA, value(&[octets(to.ip()), padded_port(to.port())].concat()))
         }
@@ -71,7 +74,10 @@ pub(super) fn member(set: &str, element: &[u8]) -> Option<ElementValue> {
     let key = wire::find(wire::find(element, KEY)?, VALUE)?;
     let link = || if_name(key.get(..16)?);
     let mac = || Some(Mac::from_bytes(*key.get(16..)?.first_chunk()?));
+    let tag = || Some(Ipv4Addr::from(*wire::find(wire::find(element, DATA)?, VALUE)?.first_chunk::<4>()?));
     Some(match set {
+        "receivers_ipv4" => ElementValue::Receiver(link()?, Family::Ipv4, tag()?),
+        "receivers_ipv6" => ElementValue::Receiver(link()?, Family::Ipv6, tag()?),
         "macs" => ElementValue::Mac(link()?, mac()?),
         "sources_ipv4" | "sources_ipv6" => ElementValue::Source(link()?, mac()?, address(key.get(24..)?)?),
         "nodes_ipv4" | "nodes_ipv6" => ElementValue::Node(address(key)?),
@@ -114,6 +120,7 @@ fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
         "masquerade_ipv4" | "masquerade_ipv6" => ElementValue::Masquerade(from, to),
         "kept_ipv4" | "kept_ipv6" => ElementValue::NoMasquerade(from, to),
         "across_ipv4" | "across_ipv6" => ElementValue::CrossNetwork(from, to),
+        "pods_ipv4" | "pods_ipv6" if from == to => ElementValue::EncryptedRange(from),
         _ => return None,
     })
 }
@@ -148,6 +155,8 @@ fn encode(member: &ElementValue) -> Vec<u8> {
             [&port.to_be_bytes()[..], &[0; 2], &vni, &[0]].concat()
         }
         ElementValue::Port(link) => [padded(link.as_str(), 16), padded(link.as_str(), 16)].concat(),
+        ElementValue::Receiver(link, ..) => padded(link.as_str(), 16),
+        ElementValue::EncryptedRange(range) => octets(range.first()).repeat(2),
         // A pair of ranges has two keys: see `keys`.
         ElementValue::Masquerade(from, to)
         | ElementValue::NoMasquerade(from, to)
@@ -244,6 +253,9 @@ mod tests {
             ElementValue::Itself("fd00::1".parse().unwrap()),
             ElementValue::LocalPod("10.1.2.3".parse().unwrap()),
             ElementValue::LocalPod("fd00::1".parse().unwrap()),
+            ElementValue::EncryptedRange("10.1.0.0/16".parse().unwrap()),
+            ElementValue::EncryptedRange("fd00:1::/48".parse().unwrap()),
+            ElementValue::Receiver("tt0123456789ab".parse().unwrap(), Family::Ipv6, [232, 1, 2, 3].into()),
         ];
         for member in members {
             let element = keys(&member);

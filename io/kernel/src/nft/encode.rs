@@ -19,6 +19,8 @@ const MOST_COUNTED: u32 = 8_191;
 pub(super) const FIRST_REGISTER: u32 = 8;
 /// The type of this host's own addresses (RTN_LOCAL).
 pub(super) const LOCAL: u32 = 2;
+/// NFT_META_PRIORITY.
+const PRIORITY: u32 = 2;
 /// How values are compared (NFT_CMP_EQ, NFT_CMP_NEQ).
 pub(super) const EQUAL: u32 = 0;
 pub(super) const NOT_EQUAL: u32 = 1;
@@ -99,9 +101,17 @@ fn encode_set(table: &str, set: &Set) -> Attributes {
         }
         Holds::Values(value) => {
             let (kind, length) = type_of(value);
-            attributes.number(6, kind).number(7, length)
+            let attributes = attributes.number(6, kind).number(7, length);
+            if set.key == [KeyType::IfName] { attributes.bytes(13, &host_order()) } else { attributes }
         }
     }
+}
+
+/// Tells `nft` that the bytes of a set's keys are in the machine's own order, as those of marks and names are (libnftnl,
+/// NFTNL_UDATA_SET_KEYBYTEORDER; libnftables, BYTEORDER_HOST_ENDIAN).
+pub(super) fn host_order() -> [u8; 6] {
+    let [a, b, c, d] = 1u32.to_ne_bytes();
+    [0, 4, a, b, c, d]
 }
 
 /// The type of a key or value, as `nft` numbers it, and its bytes. Each of several parts fills whole registers.
@@ -186,6 +196,12 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::NotIn(set, fields) => looked_up(set, fields, |lookup| lookup.number(5, INVERT)),
         Statement::Count(set, field) => vec![load(*field, 0), count(set)],
         Statement::Marked(bits) => vec![packet_mark(1), bits_of(*bits, 0), compare(NOT_EQUAL, &[0; 4])],
+        Statement::Unmarked(bits) => vec![packet_mark(1), bits_of(*bits, 0), compare(EQUAL, &[0; 4])],
+        Statement::SetPriority(map, fields) => {
+            [looked_up(map, fields, |lookup| lookup.number(3, FIRST_REGISTER)), vec![set_priority()]].concat()
+        }
+        Statement::ClearPriority => vec![constant(FIRST_REGISTER, &[0; 4]), set_priority()],
+        Statement::IsNew => is_new(),
         Statement::Mark(bits) => vec![packet_mark(1), bits_of(!*bits, *bits), packet_mark(3)],
         Statement::Unmark(bits) => vec![packet_mark(1), bits_of(!*bits, 0), packet_mark(3)],
         Statement::Notrack => vec![Attributes::default().text(1, "notrack")],
@@ -212,6 +228,17 @@ pub(super) fn compare(how: u32, value: &[u8]) -> Attributes {
 fn packet_mark(way: u16) -> Attributes {
     const MARK: u32 = 3;
     expression("meta", Attributes::default().number(way, FIRST_REGISTER).number(2, MARK))
+}
+
+/// Sets the packet's priority from the first register.
+fn set_priority() -> Attributes {
+    expression("meta", Attributes::default().number(3, FIRST_REGISTER).number(2, PRIORITY))
+}
+
+/// Tests the bit of NFT_CT_STATE for new connections (linux/netfilter/nf_conntrack_common.h).
+fn is_new() -> Vec<Attributes> {
+    let load = expression("ct", Attributes::default().number(1, FIRST_REGISTER).number(2, 0));
+    vec![load, bits_of(1 << 3, 0), compare(NOT_EQUAL, &[0; 4])]
 }
 
 /// The first register's bits under a mask, and others set. Marks and states are numbers of the machine's own order.
@@ -350,6 +377,13 @@ fn place(field: Field) -> Place {
     match field {
         Field::Iifname => Place::Meta { key: 6, length: 16 },
         Field::Oifname => Place::Meta { key: 7, length: 16 },
+        Field::Iif => Place::Meta { key: 4, length: 4 },
+        Field::Iifkind => Place::Meta { key: 26, length: 16 },
+        Field::Oifkind => Place::Meta { key: 27, length: 16 },
+        Field::Priority => Place::Meta { key: PRIORITY, length: 4 },
+        Field::Ipv4NextHop => Place::Route { key: 1, length: 4 },
+        Field::Ipv6NextHop => Place::Route { key: 2, length: 16 },
+        Field::EtherDestination => payload(0, 0, 6),
         Field::Nfproto => Place::Meta { key: 15, length: 1 },
         Field::Protocol => Place::Meta { key: 16, length: 1 },
         Field::PacketType => Place::Meta { key: 19, length: 1 },

@@ -7,6 +7,7 @@ mod peers;
 mod read;
 mod same;
 mod shape;
+mod strays;
 mod terms;
 mod write;
 

@@ -4,11 +4,13 @@
 //! them, and persistent, so that they outlive the agent and are taken over by the next (`NFT_TABLE_F_OWNER`,
 //! `NFT_TABLE_F_PERSIST`).
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use tartan_host::nftables::{Holds, Table, TableFamily};
 use tartan_host::{
-    Element, ForeignChain, Parts, Row, Step, StepError, TABLE, parts_of, reasons, refuses_plain, ruleset,
+    DockerHost, Element, ForeignChain, Parts, Row, Step, StepError, TABLE, parts_of, reasons, refuses_plain,
+    ruleset,
 };
 use tartan_model::Family;
 
@@ -32,6 +34,12 @@ pub(crate) struct Ruleset {
     by_programs: bool,
     /// Docker's chains as they were left.
     docker: UserChains,
+    /// The current facts about the host.
+    host: DockerHost,
+    /// The families whose `FORWARD` policy is to be set to DROP once Docker filters them.
+    owed_drops: BTreeSet<Family>,
+    /// The facts that the chains were last written for; None without Docker.
+    docker_host: Option<DockerHost>,
     tables: [Table; 3],
     /// The flags of our tables, as far as the kernel takes them.
     flags: u32,
@@ -51,7 +59,10 @@ impl Ruleset {
             refuses_plain: false,
             by_programs: false,
             docker: UserChains::default(),
-            tables: ruleset(parts, false, false, false),
+            host: DockerHost::default(),
+            owed_drops: BTreeSet::new(),
+            docker_host: None,
+            tables: ruleset(parts, false, false, None),
             flags: OWNED,
             written: None,
         })
@@ -65,7 +76,48 @@ impl Ruleset {
     }
 
     fn choose_tables(&mut self) {
-        self.tables = ruleset(self.parts, self.refuses_plain, self.by_programs, self.docker.exist());
+        self.tables = ruleset(self.parts, self.refuses_plain, self.by_programs, self.docker_host.as_ref());
+    }
+
+    /// Updates the facts about the host. Returns true if the ruleset may have to be written again.
+    pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut DockerHost)) -> bool {
+        let before = self.host.clone();
+        update(&mut self.host);
+        self.host != before && self.docker.exist()
+    }
+
+    /// Reads Docker's chains, and what the chains beside them depend on.
+    fn read_docker(&mut self) -> Result<(UserChains, Option<DockerHost>), KernelError> {
+        let chains = UserChains::read(&mut self.nft)?;
+        Ok((chains, chains.exist().then(|| self.host.clone())))
+    }
+
+    /// Sets the policy of `FORWARD` to DROP in each owed family that Docker filters, and returns these. Docker sets it only
+    /// if it switches forwarding on itself (`setup_ip_forwarding.go`), and in these families the agent was first. The others are
+    /// remembered: the ruleset is not intact once Docker filters them.
+    pub(crate) fn settle_drops(&mut self, owed: BTreeSet<Family>) -> Vec<Family> {
+        self.owed_drops = owed;
+        let due = self.due_drops().unwrap_or_default();
+        for family in &due {
+            self.owed_drops.remove(family);
+            match docker::drop_by_default(&mut self.nft, *family) {
+                Ok(()) => tracing::info!(
+                    "set the {family} policy of FORWARD to DROP, as Docker does if it starts first"
+                ),
+                Err(refused) => {
+                    tracing::warn!("cannot set the {family} policy of FORWARD to DROP: {refused}")
+                }
+            }
+        }
+        due
+    }
+
+    fn due_drops(&mut self) -> Result<Vec<Family>, KernelError> {
+        let mut due = Vec::new();
+        for family in &self.owed_drops {
+            due.extend(docker::filters(&mut self.nft, *family)?.then_some(*family));
+        }
+        Ok(due)
     }
 
     pub(crate) fn own_no_tables(&mut self) {
@@ -83,7 +135,9 @@ impl Ruleset {
     /// When the kernel cannot be read.
     pub(crate) fn read(&mut self) -> Result<Vec<Row>, KernelError> {
         let Some(seen) = self.look()? else { return Ok(Vec::new()) };
-        let intact = self.written == Some(seen) && UserChains::read(&mut self.nft)? == self.docker;
+        let intact = self.written == Some(seen)
+            && self.read_docker()? == (self.docker, self.docker_host.clone())
+            && self.due_drops()?.is_empty();
         let (parts, refuses_plain) =
             if intact { (self.parts, self.refuses_plain) } else { self.found_parts()? };
         let ruleset = Row::Ruleset(tartan_host::Ruleset { intact, parts: Some(parts), refuses_plain });
@@ -177,7 +231,7 @@ impl Ruleset {
             None => self.found_parts()?,
         };
         (self.parts, self.refuses_plain) = (parts, refuses_plain || wanted.refuses_plain);
-        self.docker = UserChains::read(&mut self.nft)?;
+        (self.docker, self.docker_host) = self.read_docker()?;
         self.choose_tables();
         Ok(())
     }

@@ -82,7 +82,7 @@ impl ClusterBackend for Connection {
     }
 
     /// Begins a barrier, and fails until every living agent has answered it: without threads nothing can wait here.
-    fn wait_for_all(&self) -> Result<(), Failure> {
+    fn wait_for_all(&self) -> Result<tartand::cluster::Unconfirmed, Failure> {
         self.check_reachable()?;
         let mut state = self.cluster.state();
         let barrier = state.awaited.take().unwrap_or_else(|| state.begin_barrier());
@@ -90,7 +90,7 @@ impl ClusterBackend for Connection {
         let is_done = |node: &NodeId| answers.get(node).is_some_and(|ack| ack.reasons.is_empty());
         let late = state.living().iter().filter(|node| !is_done(node)).count();
         if late == 0 {
-            return Ok(());
+            return Ok(tartand::cluster::Unconfirmed::default());
         }
         state.awaited = Some(barrier);
         Err(failure(FailureCode::NotSettled, &format!("{late} nodes have not everything in the kernel")))

@@ -49,7 +49,7 @@ fn for_each_seed(runs: u64, run: impl Fn(u64) + Sync) {
 }
 
 /// A mesh of so many nodes that have pods, and know each other.
-fn mesh(nodes: usize, seed: u64) -> MeshSimulation {
+pub(crate) fn mesh(nodes: usize, seed: u64) -> MeshSimulation {
     let mut mesh = MeshSimulation::found(seed);
     for _ in 1..nodes {
         mesh.join();
@@ -187,17 +187,17 @@ fn no_address_is_given_twice_among_nodes_that_nobody_forgot() {
 }
 
 /// The codes of what a node tells people.
-fn codes(mesh: &MeshSimulation, node: usize) -> Vec<&'static str> {
+pub(crate) fn codes(mesh: &MeshSimulation, node: usize) -> Vec<&'static str> {
     mesh.nodes[node].mesh().notes().iter().map(|note| note.code).collect()
 }
 
 /// The value of a record at a node.
-fn value(mesh: &MeshSimulation, node: usize, key: &str) -> Option<String> {
+pub(crate) fn value(mesh: &MeshSimulation, node: usize, key: &str) -> Option<String> {
     let value = mesh.nodes[node].mesh().records(key).next().map(|(_, value)| value.to_vec());
     value.map(|value| String::from_utf8(value).unwrap())
 }
 
-fn put(mesh: &mut MeshSimulation, node: usize, key: &str, value: Option<&str>) {
+pub(crate) fn put(mesh: &mut MeshSimulation, node: usize, key: &str, value: Option<&str>) {
     mesh.input(node, Input::Put { key: key.into(), value: value.map(Into::into) });
 }
 

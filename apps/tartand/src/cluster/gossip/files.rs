@@ -3,6 +3,8 @@
 //! In the run folder, which is gone with the machine's memory, stands how far the database was. An older one was put back since,
 //! or the machine has started again, and then not all of it may be true any more.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -17,15 +19,14 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 use crate::cluster::gossip::admission::Secret;
+use crate::cluster::gossip::backlog::{Backlog, Entry};
 
 const DATABASE: &str = "mesh.db";
 const SECRET: &str = "mesh.key";
 const PROGRESS: &str = "mesh";
+const BACKLOG: &str = "unsaved";
 /// The entry of a mesh that has let this node in, until the node has begun there.
 const ADMISSION: &str = "admission";
-
-/// An entry to write, or to delete.
-type Entry = (String, Option<Vec<u8>>);
 
 /// The files.
 pub(super) struct Files {
@@ -33,6 +34,7 @@ pub(super) struct Files {
     place: PathBuf,
     secret: PathBuf,
     progress: PathBuf,
+    backlog: RefCell<Backlog>,
     boot: Option<String>,
 }
 
@@ -76,6 +78,7 @@ impl Files {
             place,
             secret: state_dir.join(SECRET),
             progress: run_dir.join(PROGRESS),
+            backlog: RefCell::new(Backlog::resume(run_dir.join(BACKLOG))),
             boot,
         })
     }
@@ -95,13 +98,14 @@ impl Files {
             listing.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
         let admission = entries.extract_if(.., |(key, _)| key == ADMISSION).next();
         if entries.is_empty() {
+            self.backlog.borrow_mut().clear();
             let Some((_, value)) = admission else { return Ok(Beginning::Nowhere) };
             let admission = serde_json::from_slice(&value).context("cannot read which mesh to join")?;
             return Ok(Beginning::Admitted(admission));
         }
         if admission.is_some() {
             // It has begun there.
-            self.save(&[(ADMISSION.into(), None)], false)?;
+            self.write(&[(ADMISSION.into(), None)], false)?;
         }
         let Some(secret) = self.secret()? else {
             warn!("{} is missing: this node joins its mesh again", self.secret.display());
@@ -109,6 +113,9 @@ impl Files {
             return Ok(Beginning::Nowhere);
         };
         let is_same_boot = self.is_same_boot(listing.revision.0);
+        let mut entries: BTreeMap<_, _> = entries.into_iter().map(|(key, it)| (key, Some(it))).collect();
+        entries.extend(self.backlog.borrow().with(&[], false).0);
+        let entries = entries.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
         Ok(Beginning::Member(Start::Resume { entries, is_same_boot }, secret))
     }
 
@@ -123,8 +130,26 @@ impl Files {
     /// Writes entries. If they have to be `durable`, they survive a loss of power when this returns.
     ///
     /// # Errors
-    /// When the disk does not take them.
+    /// When the disk does not take them. The next call then writes them, too.
     pub(super) fn save(&self, entries: &[Entry], is_durable: bool) -> Result<(), StoreError> {
+        let mut backlog = self.backlog.borrow_mut();
+        let (all, is_any_durable) = backlog.with(entries, is_durable);
+        let written = self.write(&all, is_any_durable);
+        match written {
+            Ok(()) => backlog.clear(),
+            Err(_) => backlog.add(entries, is_durable),
+        }
+        written
+    }
+
+    /// Adds entries to those that the next [`Files::save`] writes. Returns false if a restart of the agent would lose records.
+    pub(super) fn defer(&self, entries: &[Entry], is_durable: bool) -> bool {
+        let mut backlog = self.backlog.borrow_mut();
+        backlog.add(entries, is_durable);
+        !backlog.is_volatile()
+    }
+
+    fn write(&self, entries: &[Entry], is_durable: bool) -> Result<(), StoreError> {
         let durability = if is_durable { Durability::Power } else { Durability::Crash };
         self.database.write_all_as(entries, durability)?;
         if is_durable { self.note_progress() } else { Ok(()) }
@@ -169,7 +194,9 @@ impl Files {
     pub(super) fn move_to(&self, admission: &SavedAdmission) -> anyhow::Result<()> {
         let mut entries = self.all_gone()?;
         entries.push((ADMISSION.into(), Some(serde_json::to_vec(admission)?)));
-        self.save(&entries, true).context("cannot keep which mesh to join")
+        self.write(&entries, true).context("cannot keep which mesh to join")?;
+        self.backlog.borrow_mut().clear();
+        Ok(())
     }
 
     /// Forgets the mesh.
@@ -177,7 +204,8 @@ impl Files {
     /// # Errors
     /// When the disk does not take it.
     pub(super) fn forget(&self) -> anyhow::Result<()> {
-        self.save(&self.all_gone()?, true).context("cannot remove this node's part of the mesh")?;
+        self.write(&self.all_gone()?, true).context("cannot remove this node's part of the mesh")?;
+        self.backlog.borrow_mut().clear();
         match fs::remove_file(&self.secret) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(error).with_context(|| format!("cannot remove {}", self.secret.display()))

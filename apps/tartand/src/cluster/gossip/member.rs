@@ -1,6 +1,7 @@
 //! This node's part in a mesh: does what the agent wants of the cluster, and what the mesh wants done, in its order.
 //!
-//! Nothing is sent before the disk has what it depends on. While the disk refuses, the node is silent and hands out nothing new.
+//! Nothing is sent before the disk has what it depends on. While the disk refuses writes, the node keeps receiving and enforcing
+//! objects from memory, but accepts no new ones and hands out no address blocks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -17,15 +18,17 @@ use tartan_store::EntryKey;
 use tracing::{debug, warn};
 
 use crate::cluster::entry::{encode, update};
+use crate::cluster::gossip::backlog::Entry;
 use crate::cluster::gossip::blocks::{
     Pools, block_of, number_of, numbers_of, owner_of, pods_of, used_by, wanted_number,
 };
 use crate::cluster::gossip::files::Files;
-use crate::cluster::{BarrierId, ClusterCommand, ClusterEvent, EventSink, LeaveDecision};
-use crate::reply::{Reply, error_chain, failure};
+use crate::cluster::gossip::outage::Outage;
+use crate::cluster::{BarrierId, ClusterCommand, ClusterEvent, EventSink, LeaveDecision, Unconfirmed};
+use crate::reply::{Reply, failure};
 use crate::state::unix_millis;
 
-/// How long until something is tried again that the disk or another node has refused.
+/// How long until something is tried again that another node has refused.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Owns blocks that no node has.
 const NOBODY: NodeId = NodeId::from_bytes([0; 16]);
@@ -39,8 +42,7 @@ pub(super) struct Member {
     /// None as long as there is no password: then nothing is sent.
     sealer: Option<Sealer>,
     steps: VecDeque<Step>,
-    /// The disk has refused, and is asked again then.
-    save_at: Option<Moment>,
+    outage: Option<Outage<Step>>,
     waiting: BTreeMap<u64, Waiting>,
     last_ticket: u64,
     pools: Pools,
@@ -70,7 +72,7 @@ enum Waiting {
     /// This node has the block and number of a wanted address, and does not use them yet.
     Unused(Loan, Cidr, u16),
     Forget(Left, Reply<Left>),
-    Barrier(Reply<()>),
+    Barrier(Reply<Unconfirmed>),
     Leave(Vec<LeftBlock>),
 }
 
@@ -96,7 +98,7 @@ impl Member {
             mesh,
             sealer: None,
             steps,
-            save_at: None,
+            outage: None,
             waiting: BTreeMap::new(),
             last_ticket: 0,
             pools: Pools::default(),
@@ -119,7 +121,7 @@ impl Member {
 
     /// Whether this node is out of the mesh, and the agent knows it.
     pub(super) fn has_left(&self) -> bool {
-        self.has_left && self.steps.is_empty()
+        self.has_left && self.steps.is_empty() && self.outage.is_none()
     }
 
     /// Takes in a sealed message; returns false if this node cannot open it.
@@ -163,7 +165,10 @@ impl Member {
     /// When [`Member::advance`] is due.
     pub(super) fn due(&self) -> Option<Moment> {
         let delayed = self.delayed.iter().map(|(at, _)| *at).min();
-        [self.mesh.deadline(), self.save_at, delayed].into_iter().flatten().min()
+        [self.mesh.deadline(), self.outage.as_ref().map(|outage| outage.retry_at), delayed]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Does what is due, and everything that follows.
@@ -174,42 +179,67 @@ impl Member {
         }
         let due: Vec<_> = self.delayed.extract_if(.., |(at, _)| *at <= now).collect();
         due.into_iter().for_each(|(_, event)| self.report(event));
-        if self.save_at.is_some_and(|at| now < at) {
-            return;
+        if let Some(mut ended) = self.outage.take_if(|outage| outage.ends(outside.files, outside.events, now))
+        {
+            ended.held.append(&mut self.steps);
+            self.steps = ended.held;
+            self.mesh.set_disk_failing(false);
         }
         while let Some(step) = self.steps.pop_front() {
+            if self.needs_disk(&step)
+                && let Some(outage) = &mut self.outage
+            {
+                outage.held.push_back(step);
+                continue;
+            }
             match step {
                 Step::Report(event) => {
                     outside.events.put(event);
                 }
                 Step::Tell(tell) => tell(),
-                Step::Output(output) => {
-                    if let Err(output) = self.carry_out(output, outside, now) {
-                        self.steps.push_front(Step::Output(output));
-                        return;
-                    }
-                }
+                Step::Output(output) => self.carry_out(output, outside, now),
             }
         }
     }
 
-    /// Does what the mesh wants done; gives it back if the disk refuses.
-    fn carry_out(&mut self, output: Output, outside: &mut Outside<'_>, now: Moment) -> Result<(), Output> {
-        match output {
-            Output::Save { entries, is_durable } => {
-                if let Err(error) = outside.files.save(&entries, is_durable) {
-                    let error = format!("cannot write this node's part of the mesh: {}", error_chain(&error));
-                    if self.save_at.is_none() {
-                        warn!("{error}");
-                    }
-                    self.save_at = Some(now + PAUSE);
-                    outside.events.put(ClusterEvent::Unavailable(error));
-                    return Err(Output::Save { entries, is_durable });
-                }
-                if self.save_at.take().is_some() {
-                    outside.events.put(ClusterEvent::Available);
-                }
+    /// Whether a step has to wait until everything before it is on the disk.
+    fn needs_disk(&self, step: &Step) -> bool {
+        match step {
+            Step::Output(Output::Answered { ticket, .. }) => {
+                !matches!(self.waiting.get(ticket), Some(Waiting::Barrier(_)))
             }
+            // Block records must not overtake the held answers about the same blocks.
+            Step::Output(Output::Record(key, _)) => {
+                let is_holding = self.outage.as_ref().is_some_and(|outage| !outage.held.is_empty());
+                is_holding && matches!(EntryKey::parse(key), Some(EntryKey::Block(..)))
+            }
+            Step::Output(Output::LoanAsked { .. } | Output::LoanEnded { .. }) => true,
+            Step::Output(_) => false,
+            Step::Report(_) | Step::Tell(_) => true,
+        }
+    }
+
+    fn save(&mut self, entries: &[Entry], is_durable: bool, outside: &Outside<'_>, now: Moment) {
+        if let Some(outage) = &mut self.outage {
+            return outage.defer(entries, is_durable, outside.files);
+        }
+        self.outage = Outage::of_saving(entries, is_durable, outside.files, outside.events, now);
+        if self.outage.is_some() {
+            self.mesh.set_disk_failing(true);
+            // The mesh wrote these before it knew. Any message may get lost.
+            self.steps.retain(|step| !matches!(step, Step::Output(Output::Send(..))));
+        }
+    }
+
+    /// Refuses to change an object while the change could not be stored.
+    pub(super) fn check_disk(&self) -> Result<(), Failure> {
+        self.outage.as_ref().map_or(Ok(()), |outage| Err(failure(FailureCode::Store, outage.error.as_str())))
+    }
+
+    /// Does what the mesh wants done.
+    fn carry_out(&mut self, output: Output, outside: &mut Outside<'_>, now: Moment) {
+        match output {
+            Output::Save { entries, is_durable } => self.save(&entries, is_durable, outside, now),
             Output::Send(to, message) => {
                 if let Some(sealer) = &mut self.sealer {
                     outside.sockets.send(to, &sealer.seal(&message), now);
@@ -235,7 +265,6 @@ impl Member {
             }
             Output::Answered { ticket, answer } => self.take_answer(ticket, answer, now),
         }
-        Ok(())
     }
 
     /// Reports a record. One that is not understood takes nothing away: its previous state stays known.
@@ -281,7 +310,10 @@ impl Member {
             ClusterCommand::ReleaseBlock(network, block) => self.release(network, block, now),
             ClusterCommand::Acknowledge(BarrierId(barrier), ack) => {
                 if let Ok(barrier) = barrier.parse() {
-                    self.handle(Input::Settled { barrier, reasons: ack.reasons }, now);
+                    let lost =
+                        self.outage.iter().filter(|it| !it.survives_restart).map(|it| it.error.clone());
+                    let reasons = ack.reasons.into_iter().chain(lost).collect();
+                    self.handle(Input::Settled { barrier, reasons }, now);
                 }
             }
             ClusterCommand::Borrow(loan) => self.borrow(loan, now),
@@ -293,13 +325,9 @@ impl Member {
     /// Writes a record, unless the mesh has it as it is: the same again would wake every node for nothing.
     fn put(&mut self, key: &EntryKey, value: Option<Vec<u8>>, now: Moment) {
         let key = key.to_string();
-        if self.record(&key) != value.as_deref() {
+        if self.mesh.record(&key) != value.as_deref() {
             self.handle(Input::Put { key, value }, now);
         }
-    }
-
-    fn record(&self, key: &str) -> Option<&[u8]> {
-        self.mesh.records(key).find(|(found, _)| *found == key).map(|(_, value)| value)
     }
 
     fn publish_node(&mut self, node: &Node, now: Moment) {
@@ -312,7 +340,8 @@ impl Member {
     /// Withdraws what was published of a pod's interface, and gives back the addresses that were borrowed for it.
     fn withdraw_endpoint(&mut self, key: AttachmentKey, now: Moment) {
         let key = EntryKey::Endpoint(self.node, key);
-        let published = self.record(&key.to_string()).and_then(|value| serde_json::from_slice(value).ok());
+        let published =
+            self.mesh.record(&key.to_string()).and_then(|value| serde_json::from_slice(value).ok());
         if let Some(PublishedEndpoint { network, addresses, .. }) = published {
             for address in addresses {
                 if let Some(number) = self.number_of_other(&network, address) {
@@ -434,7 +463,7 @@ impl Member {
     }
 
     /// Waits until every living node has everything in its kernel.
-    pub(super) fn wait_for_all(&mut self, reply: Reply<()>, now: Moment) {
+    pub(super) fn wait_for_all(&mut self, reply: Reply<Unconfirmed>, now: Moment) {
         let ticket = self.ticket(Waiting::Barrier(reply));
         self.handle(Input::Barrier { ticket }, now);
     }
@@ -483,13 +512,11 @@ impl Member {
             (Waiting::Forget(left, reply), answer) => {
                 reply.send(answer.map(|_| left).map_err(|refusal| refused(&refusal)));
             }
-            (Waiting::Barrier(reply), Ok(Answer::Unsettled(reasons))) if !reasons.is_empty() => {
-                let reasons = reasons.join("; ");
-                let message = format!("it is in the mesh, but not everywhere in the kernel: {reasons}");
-                reply.send(Err(failure(FailureCode::NotSettled, message)));
+            (Waiting::Barrier(reply), Ok(Answer::Unsettled { late, absent })) => {
+                reply.send(Ok(Unconfirmed { late, absent }));
             }
             (Waiting::Barrier(reply), answer) => {
-                reply.send(answer.map(drop).map_err(|refusal| refused(&refusal)));
+                reply.send(answer.map(|_| Unconfirmed::default()).map_err(|refusal| refused(&refusal)));
             }
             (Waiting::Leave(blocks), Ok(_)) => {
                 self.has_left = true;

@@ -4,6 +4,7 @@
 //! are the same updates as those of a store: its records have the keys and values of store entries.
 
 mod admission;
+mod backlog;
 mod blocks;
 mod files;
 mod hello;
@@ -12,6 +13,7 @@ mod member;
 mod names;
 mod notes;
 mod objects;
+mod outage;
 mod thread;
 #[cfg(test)]
 mod together;
@@ -28,11 +30,12 @@ use tartan_api::verb::{Action, Left};
 use tartan_inbox::Commands;
 use tartan_io_mesh::Sockets;
 use tartan_mesh::{MemberState, MemberStatus, Mesh, Status};
-use tartan_model::NodeId;
+use tartan_model::{NodeId, Port};
 use tracing::error;
 
 use crate::cluster::{
     ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, MeshControl, MeshCounters, Removal,
+    Unconfirmed,
 };
 use crate::config::{Config, PeerAddress};
 use crate::credentials;
@@ -55,6 +58,7 @@ const CONNECT: Duration = Duration::from_secs(10);
 pub(super) struct GossipCluster {
     id: NodeId,
     name: String,
+    port: Port,
     commands: Arc<Commands<Command>>,
     view: SharedView,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -90,12 +94,13 @@ impl GossipCluster {
         files: Files,
     ) -> anyhow::Result<Arc<GossipCluster>> {
         let (id, name) = (setup.identity.id, setup.identity.name.to_string());
+        let port = Port::new(setup.port).context("the port of gossip is 0")?;
         let (commands, inbox) = tartan_inbox::open().context("cannot make an event descriptor")?;
         let (commands, view) = (Arc::new(commands), SharedView::default());
         let worker = Worker::new(setup, commands.clone(), events, sockets, files, view.clone())?;
         let thread = Builder::new().name("mesh".into()).spawn(move || worker.run(&inbox));
         let thread = Mutex::new(Some(thread.context("cannot start a thread")?));
-        Ok(Arc::new(GossipCluster { id, name, commands, view, thread }))
+        Ok(Arc::new(GossipCluster { id, name, port, commands, view, thread }))
     }
 
     /// Has the thread answer by itself, or keep the reply until others have answered.
@@ -179,6 +184,9 @@ impl ClusterBackend for GossipCluster {
     fn put(&self, object: &Object) -> Result<Action, Failure> {
         let object = object.clone();
         self.ask_member(PATIENCE, move |member, reply| {
+            if let Err(refusal) = member.check_disk() {
+                return reply.send(Err(refusal));
+            }
             let put = objects::put(member.mesh(), &object).and_then(|(action, input)| {
                 input.into_iter().for_each(|input| member.handle(input, thread::now()));
                 objects::confirm(member.mesh(), &object).map(|()| action)
@@ -190,13 +198,16 @@ impl ClusterBackend for GossipCluster {
     fn delete(&self, kind: ObjectKind, name: &str, _: &dyn Fn() -> bool) -> Result<(), Failure> {
         let name = name.to_owned();
         self.ask_member(PATIENCE, move |member, reply| {
+            if let Err(refusal) = member.check_disk() {
+                return reply.send(Err(refusal));
+            }
             let deleted = objects::delete(member.mesh(), kind, &name);
             let deleted = deleted.map(|input| member.handle(input, thread::now()));
             member.tell_afterwards(move || reply.send(deleted));
         })
     }
 
-    fn wait_for_all(&self) -> Result<(), Failure> {
+    fn wait_for_all(&self) -> Result<Unconfirmed, Failure> {
         self.ask_member(OF_OTHERS, |member, reply| member.wait_for_all(reply, thread::now()))
     }
 
@@ -218,6 +229,10 @@ impl ClusterBackend for GossipCluster {
 }
 
 impl MeshControl for GossipCluster {
+    fn port(&self) -> Port {
+        self.port
+    }
+
     fn status(&self) -> Result<MeshStatus, Failure> {
         self.view().status.as_ref().map(report).ok_or_else(no_mesh)
     }

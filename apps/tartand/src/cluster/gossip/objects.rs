@@ -38,7 +38,7 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>
             text.len()
         )));
     }
-    let old = mesh.records(&key).find(|(found, _)| *found == key).map(|(_, value)| value);
+    let old = mesh.record(&key);
     let says_the_same = |old: &[u8]| entry::object(kind, old).is_ok_and(|old| old.says_the_same(object));
     let action = match old {
         Some(old) if says_the_same(old) => Action::Unchanged,
@@ -52,11 +52,12 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>
 
 /// Makes sure that an object was written.
 pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
-    let full = |_| {
-        let message = "the mesh has 100,000 records, and no room for others; delete objects or pods";
-        failure(FailureCode::Store, message)
-    };
-    get(mesh, object.kind(), Some(&object.name())).map(drop).map_err(full)
+    let key = object_key(object.kind(), &object.name()).map(|key| EntryKey::Object(key).to_string());
+    if key.is_some_and(|key| mesh.record(&key).is_some()) {
+        return Ok(());
+    }
+    let message = "the mesh has 100,000 records, and no room for others; delete objects or pods";
+    Err(failure(FailureCode::Store, message))
 }
 
 /// What has to be written for an object to be gone.

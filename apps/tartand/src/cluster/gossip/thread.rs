@@ -493,6 +493,10 @@ impl Worker {
         let mesh = self.member.as_ref().map(Member::mesh);
         let notes = notes::all(mesh, &self.passwords, &self.setup.password_file, &self.joiner, now);
         if self.notes.as_ref() != Some(&notes) {
+            let is_new = |note: &&ClusterNote| !self.notes.iter().flatten().any(|known| known == *note);
+            let losses =
+                notes.iter().filter(|note| matches!(note.code, "ObjectsRemoved" | "ObjectOverwritten"));
+            losses.filter(is_new).for_each(|note| warn!("{}", note.message));
             self.notes = Some(notes.clone());
             self.events.put(ClusterEvent::Notes(notes));
         }

@@ -22,6 +22,7 @@ use crate::cluster::gossip::files::Files;
 use crate::cluster::gossip::thread::Setup;
 use crate::cluster::{
     BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, EventSink, MeshControl, OwnEntry,
+    Unconfirmed,
 };
 use crate::credentials;
 use crate::machine::Fingerprint;
@@ -163,14 +164,8 @@ fn nodes_find_each_other_and_share_what_they_know() {
             }
             waiting.join().unwrap()
         });
-        match (reason, outcome) {
-            (None, outcome) => outcome.unwrap(),
-            (Some(reason), outcome) => {
-                let refused = outcome.unwrap_err();
-                assert_eq!(refused.code, FailureCode::NotSettled);
-                assert!(refused.message.contains(&format!("n2: {reason}")), "{}", refused.message);
-            }
-        }
+        let late: Vec<String> = reason.iter().map(|reason| format!("n2: {reason}")).collect();
+        assert_eq!(outcome.unwrap(), Unconfirmed { late, absent: Vec::new() });
     }
 
     n2.cluster.stop();

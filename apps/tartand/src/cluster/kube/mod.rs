@@ -39,7 +39,7 @@ use tracing::{error, warn};
 use crate::cluster::entry::not_found;
 use crate::cluster::{
     ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth, Removal,
-    ServiceTargets,
+    ServiceTargets, Unconfirmed,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
@@ -208,7 +208,7 @@ impl ClusterBackend for KubeCluster {
         Err(use_kubectl(&format!("delete {kind} {name} there: kubectl delete {word}")))
     }
 
-    fn wait_for_all(&self) -> Result<(), Failure> {
+    fn wait_for_all(&self) -> Result<Unconfirmed, Failure> {
         Err(use_kubectl("no agent waits for others there; see how nodes are: kubectl get nodestates"))
     }
 

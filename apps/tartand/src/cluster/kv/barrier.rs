@@ -5,12 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tartan_api::rpc::{Failure, FailureCode};
-use tartan_store::{Change, Durability, Expect, StoreError, Watch};
+use tartan_api::rpc::Failure;
+use tartan_store::{Change, Durability, EntryKey, Expect, StoreError, Watch};
 
 use crate::cluster::kv::{KvCluster, store_failure};
-use crate::cluster::{BarrierAck, BarrierId};
-use crate::reply::failure;
+use crate::cluster::{BarrierAck, BarrierId, Unconfirmed};
 
 /// The prefix of barriers: `wait/ID-NUMBER`, written by the agent that was asked. The value names the prefix of the answers.
 pub(super) const WAITS: &str = "wait/";
@@ -20,6 +19,10 @@ pub(super) const ANSWERS: &str = "heard/";
 pub(super) const PRIVATE_ANSWERS: &str = "~heard/";
 /// How long the agents may take: longer than each of them tries to get there.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// Added to that, the time in which the lease of an agent that was already dead at the start has expired.
+const EXPIRY: Duration = Duration::from_secs(2);
+/// The prefix of the nodes' entries.
+const NODES: &str = "node/";
 
 /// What each agent answered, by its node's id.
 type Answers = BTreeMap<String, BarrierAck>;
@@ -31,23 +34,29 @@ pub(super) fn barrier(name: &str, value: &[u8]) -> BarrierId {
 }
 
 impl KvCluster {
-    /// Waits until every live agent has in its kernel what is in the store.
-    pub(super) fn run_barrier(&self) -> Result<(), Failure> {
+    /// Waits until every live agent has in its kernel what is in the store, and returns the nodes that did not confirm.
+    pub(super) fn run_barrier(&self) -> Result<Unconfirmed, Failure> {
         let number = self.barriers.fetch_add(1, Ordering::Relaxed);
         let barrier = format!("{}-{number}", self.id);
         let outcome = self.ask_all(&barrier);
         self.forget(&barrier).map_err(store_failure)?;
-        let (names, answers) = outcome.map_err(store_failure)?;
-        let late: Vec<String> =
-            names.iter().filter_map(|(id, name)| complaint(name, answers.get(id))).collect();
-        if late.is_empty() {
-            return Ok(());
-        }
-        let message = format!("it is in the store, but not everywhere in the kernel: {}", late.join("; "));
-        Err(failure(FailureCode::NotSettled, message))
+        let (running, answers) = outcome.map_err(store_failure)?;
+        let late = running.iter().filter_map(|(id, name)| complaint(name, answers.get(id))).collect();
+        let entries = self.store.list(NODES).map_err(store_failure)?.entries;
+        let nodes = entries.iter().filter_map(|entry| match EntryKey::parse(&entry.key) {
+            Some(EntryKey::Node(id)) => Some(id),
+            _ => None,
+        });
+        Ok(Unconfirmed { late, absent: nodes.filter(|id| !running.contains_key(&id.to_string())).collect() })
     }
 
-    /// The live agents' names by id, and what they answered.
+    /// The names of the nodes whose leases have not expired, by id.
+    fn live_leases(&self) -> Result<BTreeMap<String, String>, StoreError> {
+        let live = self.store.leases()?.into_iter().filter(|lease| lease.expires_in.is_some());
+        Ok(live.map(|lease| (lease.holder, lease.name)).collect())
+    }
+
+    /// The names of the running agents by id, and what they answered. An agent runs if it answers or renews its lease.
     fn ask_all(&self, barrier: &str) -> Result<(BTreeMap<String, String>, Answers), StoreError> {
         // Agents of release 0.1.0 answer below the first prefix whatever they are asked.
         let prefixes = [ANSWERS, PRIVATE_ANSWERS].map(|prefix| format!("{prefix}{barrier}/"));
@@ -55,17 +64,20 @@ impl KvCluster {
         for prefix in &prefixes {
             watches.push(self.store.watch(prefix, self.store.list(prefix)?.revision)?);
         }
-        let live = self.store.leases()?.into_iter().filter(|lease| lease.expires_in.is_some());
-        let names: BTreeMap<String, String> = live.map(|lease| (lease.holder, lease.name)).collect();
+        let mut names = self.live_leases()?;
         let (key, value) = (format!("{WAITS}{barrier}"), PRIVATE_ANSWERS.as_bytes());
         self.store.put(&key, value, Expect::Absent, Durability::Crash)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + PATIENCE + EXPIRY;
         let mut answers = Answers::new();
         while !names.keys().all(|id| answers.contains_key(id)) && Instant::now() < deadline {
             sleep_until_changed(&watches, deadline);
             for (watch, prefix) in watches.iter_mut().zip(&prefixes) {
                 answers.extend(watch.changes()?.iter().filter_map(|change| answer(prefix, change)));
             }
+        }
+        if !names.keys().all(|id| answers.contains_key(id)) {
+            let live = self.live_leases()?;
+            names.retain(|id, _| answers.contains_key(id) || live.contains_key(id));
         }
         Ok((names, answers))
     }
@@ -152,7 +164,7 @@ mod tests {
         let agents: Vec<Arc<KvCluster>> = (1..=5).map(|number| start(&file, number)).collect();
         let store = Sqlite::open(&file).unwrap();
         let mut all = store.watch("", store.list("").unwrap().revision).unwrap();
-        agents[0].wait_for_all().unwrap();
+        assert_eq!(agents[0].wait_for_all().unwrap(), Unconfirmed::default());
         let changes = all.changes().unwrap();
         let seen: Vec<&str> = changes.iter().map(Change::key).collect();
         assert!(matches!(seen.as_slice(), [barrier] if barrier.starts_with(WAITS)), "{seen:?}");

@@ -30,7 +30,7 @@ use tartan_store::{EntryKey, Lease, Sqlite, Store, StoreError};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 use tracing::{error, warn};
 
-use crate::cluster::{ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, Removal};
+use crate::cluster::{ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, Removal, Unconfirmed};
 use crate::config::EtcdKeys;
 use crate::metrics::Metrics;
 use crate::node::Identity;
@@ -178,7 +178,7 @@ impl ClusterBackend for KvCluster {
         objects::delete(self.store.as_ref(), kind, name, is_remembered)
     }
 
-    fn wait_for_all(&self) -> Result<(), Failure> {
+    fn wait_for_all(&self) -> Result<Unconfirmed, Failure> {
         self.run_barrier()
     }
 

@@ -16,6 +16,8 @@ use tartan_model::{Cidr, IfName, PodName};
 pub(super) const TIME: Duration = Duration::from_secs(5);
 /// `filters={"driver":["tartan"]}`
 const NETWORKS: &str = "/networks?filters=%7B%22driver%22%3A%5B%22tartan%22%5D%7D";
+/// `filters={"driver":["bridge"]}`
+const BRIDGES: &str = "/networks?filters=%7B%22driver%22%3A%5B%22bridge%22%5D%7D";
 const CONTAINERS: &str = "/containers/json?all=1";
 
 /// Docker's daemon.
@@ -145,6 +147,21 @@ impl Docker {
             }
         }
         Ok(networks)
+    }
+
+    /// The subnets of the bridge networks that were made with `--internal`.
+    pub(super) fn internal_subnets(&self) -> Result<Vec<Cidr>, EngineError> {
+        #[derive(Deserialize)]
+        struct Bridge {
+            #[serde(rename = "Internal", default)]
+            is_internal: bool,
+            #[serde(rename = "IPAM")]
+            ipam: Ipam,
+        }
+        let bridges: Vec<Bridge> = self.get(BRIDGES, TIME)?;
+        let internal = bridges.into_iter().filter(|bridge| bridge.is_internal);
+        let subnets = internal.flat_map(|bridge| bridge.ipam.config.unwrap_or_default());
+        Ok(subnets.filter_map(|it| it.subnet.parse().ok()).collect())
     }
 
     /// A network by its name or id.

@@ -21,6 +21,7 @@ use tracing::{debug, info};
 
 use super::api::{Container, Docker, Network};
 use super::{delete, network};
+use crate::containers::InternalSubnets;
 use crate::event::{Event, Inbox};
 use crate::kernel::Needs;
 use crate::metrics::Metrics;
@@ -60,6 +61,7 @@ pub(in crate::containers) struct Watcher {
     has_joined: Arc<AtomicBool>,
     /// Whether the network `tartan` is made where it is missing. Locked meanwhile.
     makes_networks: Arc<Mutex<bool>>,
+    internal: InternalSubnets,
     /// Disconnected when the agent ends.
     ending: Receiver<Infallible>,
     /// The daemon whose events were followed last, and when they ended.
@@ -91,6 +93,7 @@ impl Watcher {
         metrics: Arc<Metrics>,
         has_joined: Arc<AtomicBool>,
         makes_networks: Arc<Mutex<bool>>,
+        internal: InternalSubnets,
         ending: Receiver<Infallible>,
     ) -> Watcher {
         Watcher {
@@ -99,6 +102,7 @@ impl Watcher {
             metrics,
             has_joined,
             makes_networks,
+            internal,
             ending,
             last_daemon: None,
             status: DockerStatus::default(),
@@ -171,6 +175,16 @@ impl Watcher {
             return ControlFlow::Break(());
         }
         let now = Instant::now();
+        let is_about_network = |event: &Value| {
+            let text = |key: &str| event.get(key).and_then(Value::as_str);
+            text("Type") == Some("network") && matches!(text("Action"), Some("create" | "destroy"))
+        };
+        if now >= self.next || event.is_some_and(is_about_network) {
+            match self.docker.internal_subnets() {
+                Ok(subnets) => self.internal.set(subnets),
+                Err(error) => debug!("Docker's internal networks stay as they were known: {error}"),
+            }
+        }
         let is_full = now >= self.next || event.is_none() && self.has_first_pools();
         let is_due = is_full || self.again.is_some_and(|at| now >= at);
         if is_due || event.is_some_and(|event| self.is_news(event)) {

@@ -6,13 +6,14 @@ use tartan_host::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judged, Judgement,
     MARK_SHIFT, Open, Own, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage,
 };
-use tartan_model::{Cidr, Family, IfName};
+use tartan_model::{Cidr, Family, IfName, Mac};
 
 use super::hosts::{Place, open_set};
 use super::peers::{
     PortMap, address_set_name, identity_chain, identity_prefix, members_set, ranges_map, remotes_chain,
 };
 use super::shape::{Leads, NOW, here_set, itself_set, judged_map, own_set, to_node_set};
+use super::strays::STATIONS;
 use crate::wire::{self, Attributes, address, octets};
 
 const KEY: u16 = 1;
@@ -139,6 +140,10 @@ pub(super) fn own(row: &Own) -> Vec<Element> {
     all
 }
 
+pub(super) fn station(mac: Mac) -> Element {
+    Element::new(STATIONS.into(), mac.bytes().into(), None)
+}
+
 pub(super) fn member(row: &PeerSetEntry) -> Element {
     Element::new(members_set(row.set, row.judgement, Family::of(row.address)), octets(row.address), None)
 }
@@ -238,6 +243,11 @@ pub(super) fn read_own(element: &Element) -> Option<IpAddr> {
 pub(super) fn read_itself(element: &Element) -> Option<IpAddr> {
     let (one, other) = element.key.split_at(element.key.len() / 2);
     if element.leads.is_some() || one != other { None } else { address(one) }
+}
+
+/// The MAC address of an element of the set of stations.
+pub(super) fn read_station(element: &Element) -> Option<Mac> {
+    element.key.as_slice().try_into().ok().map(Mac::from_bytes)
 }
 
 /// The row of an element of a set of members.

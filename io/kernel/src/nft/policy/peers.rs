@@ -8,6 +8,7 @@ use tartan_model::Family;
 
 use super::super::encode::{expressions, load};
 use super::shape::{CONCAT, Chain, INTERVAL, Leads, MAP, Rule, Set, address, here_set, log_prefix, logs};
+use super::strays;
 use super::terms::{
     FROM_PORT, NEW, ORIGINAL, PROTOCOL, REPLY, TO_PORT, back, end, goto, is_in_state, jump, looked_up,
     mapped, not_in, other_end, rule, rule_if, tracked,
@@ -177,12 +178,20 @@ pub(super) const fn judgements(by_packet: bool) -> &'static [Judgement] {
     }
 }
 
+/// Whether a peer set begins with the rules for stray frames.
+pub(super) fn has_receivers(by_packet: bool, direction: Direction) -> bool {
+    direction == Direction::Egress && !by_packet
+}
+
 pub(super) fn remotes(row: &PeerSet) -> Others {
     let PeerSet { id, direction, by_packet, .. } = *row;
     let other = |family| other_end(by_packet, direction, family);
     let leads = |judgement| Leads::of(judgement, direction).end();
     let (mut members, mut ranges, mut rules) = (Vec::new(), Vec::new(), Vec::new());
     rules.extend(row.is_logged.then(|| log(by_packet, direction)));
+    if has_receivers(by_packet, direction) {
+        rules.extend(strays::by_receiver(id));
+    }
     // Members first: they may be within a range.
     for judgement in judgements(by_packet).iter().copied() {
         for family in Family::ALL {
@@ -255,7 +264,11 @@ pub(super) fn identity(row: &Identity, maps: &[PortMap]) -> Chain {
     let by_packet = is_by_packet(row.stage);
     let from_elsewhere =
         Family::ALL.map(|family| rule([end(ORIGINAL, family, 0), not_in(&here_set(family)), back()]));
-    let mut rules: Vec<Rule> = if row.is_remote { from_elsewhere.into() } else { Vec::new() };
+    let mut rules: Vec<Rule> = match (row.is_remote, row.direction) {
+        (false, _) => Vec::new(),
+        (true, Direction::Ingress) => from_elsewhere.into(),
+        (true, Direction::Egress) => vec![strays::skip_unicast()],
+    };
     rules.extend(maps.iter().map(|map| Rule {
         about: row.about.clone(),
         ..rule_if(map.key(by_packet), mapped(&map.name(row.id)))

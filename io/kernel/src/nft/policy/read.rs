@@ -15,12 +15,12 @@ use super::super::socket::Nftables;
 use super::draft::in_table;
 use super::elements::{
     Element, addresses_of, identity_of, judgement, leads, read_itself, read_judged, read_link, read_member,
-    read_now, read_open, read_own, read_ports, read_ranges, remotes_of, uncomment,
+    read_now, read_open, read_own, read_ports, read_ranges, read_station, remotes_of, uncomment,
 };
 use super::hosts::{self, Place};
 use super::peers::{self, PortMap};
 use super::shape::{self, Chain, Leads, Set};
-use super::{is_ours, same};
+use super::{is_ours, same, strays};
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
@@ -56,6 +56,9 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<Found>, KernelError> {
     reading.constant()?;
     reading.judged()?;
     reading.own()?;
+    for element in reading.elements(&strays::stations())?.unwrap_or_default() {
+        reading.take(read_station(&element).map(PolicyRow::Station));
+    }
     reading.hosts()?;
     let chains: Vec<String> = reading.chains.keys().cloned().collect();
     for name in chains {
@@ -326,7 +329,9 @@ impl Reading<'_> {
         let (_, first) = self.chains.get(&peers::remotes_chain(id, 0))?;
         let is_logged = first.first().is_some_and(|rule| data_of(rule, "log").is_some());
         // Each set of members has a rule before all others.
-        let before = usize::from(is_logged) + peers::judgements(by_packet).len() * Family::ALL.len();
+        let receivers = if peers::has_receivers(by_packet, direction) { strays::BY_RECEIVER } else { 0 };
+        let before =
+            usize::from(is_logged) + receivers + peers::judgements(by_packet).len() * Family::ALL.len();
         let mut tiers = Vec::new();
         if !has(peers::ranges_map(id, Family::Ipv4)) {
             while let Some((_, rules)) = self.chains.get(&peers::remotes_chain(id, tiers.len() + 1)) {

@@ -75,7 +75,7 @@ fn registers(name: &str) -> &'static [u16] {
         "bitwise" => &[1, 2],
         "lookup" => &[2, 3],
         "meta" => &[1, 3],
-        "payload" | "cmp" | "immediate" | "fib" => &[1],
+        "payload" | "cmp" | "immediate" | "fib" | "rt" => &[1],
         _ => &[],
     }
 }

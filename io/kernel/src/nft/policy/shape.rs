@@ -7,18 +7,19 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use tartan_host::STRAY;
 use tartan_host::nftables::{Field, Statement};
 use tartan_host::policy::{Direction, Epoch, Judgement, MARK_MASK, Stage};
 use tartan_model::Family;
 
 use super::super::encode::{
-    EQUAL, FIRST_REGISTER, bits_of, compare, expression, expressions, load, verdict, verdict_data,
+    EQUAL, FIRST_REGISTER, bits_of, compare, expression, expressions, host_order, load, verdict, verdict_data,
 };
-use super::hosts;
 use super::terms::{
-    INVALID, MARK, ORIGINAL, REPLY, UNTRACKED, accept, end, goes, goto, is_in_state, looked_up, mapped,
-    not_in, of_header, own, registers, rule, rule_if, tracked,
+    INVALID, MARK, ORIGINAL, REPLY, UNTRACKED, accept, all_of, end, goes, goto, is_in_state, looked_up,
+    mapped, not_in, of_header, own, registers, rule, rule_if, tracked,
 };
+use super::{hosts, strays};
 use crate::wire::Attributes;
 
 /// What the names of pods' host ends, and of bridges and tunnels, begin with.
@@ -140,11 +141,9 @@ impl Set {
         (self.name == NOW).then(|| Attributes::default().number(1, MOST_EPOCHS))
     }
 
-    /// What `nft` wants to know to list it (NFTA_SET_USERDATA): that the key's bytes are in the machine's own order, as those of
-    /// marks and names are (libnftnl, NFTNL_UDATA_SET_KEYBYTEORDER; libnftables, BYTEORDER_HOST_ENDIAN).
+    /// What `nft` needs to list it (NFTA_SET_USERDATA).
     pub(super) fn notes(&self) -> Option<[u8; 6]> {
-        let [a, b, c, d] = 1u32.to_ne_bytes();
-        [A_MARK, A_LINK].contains(&self.parts).then_some([0, 4, a, b, c, d])
+        [A_MARK, A_LINK].contains(&self.parts).then(host_order)
     }
 
     pub(super) fn new(name: String, flags: u32, parts: &'static [(u32, u32)]) -> Set {
@@ -235,7 +234,7 @@ const TO_NODE: &str = "to_node";
 pub(super) const NOW: &str = "now";
 /// The chain in which a connection gets the epoch of now. From its end packets go on.
 pub(super) const JUDGED: &str = "judged";
-const ODD: &str = "odd";
+pub(super) const ODD: &str = "odd";
 pub(super) const DENY_ODD: &str = "deny_odd";
 
 pub(super) fn now() -> Set {
@@ -244,7 +243,7 @@ pub(super) fn now() -> Set {
 
 /// The sets that are always there.
 pub(super) fn sets() -> Vec<Set> {
-    let mut all = vec![now()];
+    let mut all = vec![now(), strays::stations()];
     for family in Family::ALL {
         let maps =
             Direction::ALL.map(|direction| Set::new(judged_map(direction, family), MAP, address(family)));
@@ -264,7 +263,7 @@ pub(super) fn sets() -> Vec<Set> {
 pub(super) fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
     let chain = |name: &str, rules| Chain { name: name.into(), rules };
     let asks_called = stages.contains(&Stage::BeforeDnat);
-    let mut forward = vec![known()];
+    let mut forward = vec![strays::entry(), known()];
     forward.extend(asks_called.then(|| rule_if(goes(REPLY), goto(JUDGE_ONLY))));
     forward.push(rule([goto(JUDGE)]));
     let mut all = vec![
@@ -275,6 +274,7 @@ pub(super) fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
         judged(epoch),
         chain(JUDGE, judge(&goto(JUDGED))),
     ];
+    all.extend(strays::chains());
     all.extend(asks_called.then(|| chain(JUDGE_ONLY, judge(&accept()))));
     all.extend([
         chain(IN_NAME, vec![known(), rule([goto(JUDGE)])]),
@@ -287,9 +287,11 @@ pub(super) fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
     all
 }
 
-/// The log may be full; the packet is gone in any case.
+/// The log may be full; the packet is dropped in any case. Stray frames are only counted: one broadcast is denied at every isolated
+/// pod, and would fill the log.
 fn denies(direction: Direction) -> Vec<Rule> {
-    vec![rule(logs(log_prefix(direction, true))), counted_drop()]
+    let logged = all_of(&[Statement::Unmarked(STRAY)]).into_iter().chain(logs(log_prefix(direction, true)));
+    vec![rule(logged), counted_drop()]
 }
 
 /// Puts the packet into the log, as long as that has room.
@@ -369,8 +371,9 @@ fn input() -> Vec<Rule> {
 
 /// What a pod sends to this node of its own accord. Answers to the node, whose client is the node, pass.
 fn to_node() -> Vec<Rule> {
-    let mut rules = vec![known()];
+    let mut rules = vec![known(), strays::group_membership()];
     for family in Family::ALL {
+        rules.push(strays::to_node(family));
         let others = [end(ORIGINAL, family, 0), not_in(&to_node_set(family)), accept()];
         rules.push(rule(others));
         rules.push(rule([end(ORIGINAL, family, 0), mapped(&judged_map(Direction::Egress, family))]));
@@ -405,6 +408,7 @@ fn judge(allowed: &Attributes) -> Vec<Rule> {
             rules.push(rule([end(own(direction), family, 0), mapped(&judged_map(direction, family))]));
         }
     }
+    rules.extend(Family::ALL.map(strays::through_pod));
     rules.push(rule([allowed.clone()]));
     rules
 }

@@ -25,9 +25,10 @@ pub(super) const TO_PORT: u32 = 12;
 /// Directions of a connection (`IP_CT_DIR_ORIGINAL`, `IP_CT_DIR_REPLY`).
 pub(super) const ORIGINAL: u8 = 0;
 pub(super) const REPLY: u8 = 1;
-/// States of a packet's connection (`enum ip_conntrack_info`, `NF_CT_STATE_BIT`): a packet of none, the first one, and one that is
-/// not tracked.
+/// States of a packet's connection (`enum ip_conntrack_info`, `NF_CT_STATE_BIT`): a packet of none, one that is related to another connection,
+/// the first one, and one that is not tracked.
 pub(super) const INVALID: u32 = 1;
+pub(super) const RELATED: u32 = 1 << 2;
 pub(super) const NEW: u32 = 1 << 3;
 pub(super) const UNTRACKED: u32 = 1 << 6;
 
@@ -126,9 +127,7 @@ pub(super) fn is_translated() -> Vec<Attributes> {
 /// Whether the node itself made the packet: it came in by no link (NFT_META_IIF). The hook `postrouting` knows since Linux 5.7
 /// by which link others came.
 pub(super) fn is_of_node() -> Vec<Attributes> {
-    const LINK: u32 = 4;
-    let link = expression("meta", Attributes::default().number(1, FIRST_REGISTER).number(2, LINK));
-    vec![link, compare(EQUAL, &[0; 4])]
+    vec![load(Field::Iif, 0), compare(EQUAL, &[0; 4])]
 }
 
 /// Bytes of the IP header, to the first register.
@@ -181,6 +180,11 @@ pub(super) fn goto(chain: &str) -> Attributes {
 
 pub(super) fn rule(expressions: impl IntoIterator<Item = Attributes>) -> Rule {
     Rule { expressions: expressions.into_iter().collect(), about: String::new() }
+}
+
+/// The expressions of statements, in order.
+pub(super) fn all_of(statements: &[Statement]) -> Vec<Attributes> {
+    statements.iter().flat_map(expressions).collect()
 }
 
 /// A rule with an end behind what has to hold.

@@ -10,7 +10,7 @@ use tartan_host::{Key, Notice, Row, Step};
 
 use super::super::socket::Batch;
 use super::draft::{Draft, For};
-use super::elements::{addresses, host_judged, judged, member, now, open, own, ports, ranges};
+use super::elements::{addresses, host_judged, judged, member, now, open, own, ports, ranges, station};
 use super::hosts::{self, Place};
 use super::peers::{self, PortMap};
 use super::read::Found;
@@ -68,9 +68,11 @@ impl<'a> Todo<'a> {
             PolicyRow::AddressSet(_) | PolicyRow::HostJudged(_) | PolicyRow::Open(_) => true,
             PolicyRow::Identity(row) => !row.ports.is_empty(),
             PolicyRow::PeerSet(row) => !row.ranges.is_empty(),
-            PolicyRow::Judge(_) | PolicyRow::Judged(_) | PolicyRow::Own(_) | PolicyRow::PeerSetEntry(_) => {
-                false
-            }
+            PolicyRow::Judge(_)
+            | PolicyRow::Judged(_)
+            | PolicyRow::Own(_)
+            | PolicyRow::Station(_)
+            | PolicyRow::PeerSetEntry(_) => false,
         })
     }
 
@@ -406,6 +408,7 @@ impl Writing {
             PolicyRow::Own(row) => {
                 own(row).into_iter().for_each(|element| self.draft.element(reason, puts, element));
             }
+            PolicyRow::Station(mac) => self.draft.element(reason, puts, station(*mac)),
             PolicyRow::Open(row) => self.draft.element(reason, puts, open(row)),
             PolicyRow::Judge(_)
             | PolicyRow::AddressSet(_)

@@ -392,7 +392,10 @@ fn rows_change_in_place_together() {
             }
             PolicyRow::Judged(row) => row.about += " changed",
             PolicyRow::Own(row) => row.is_isolated = false,
-            PolicyRow::AddressSet(_) | PolicyRow::HostJudged(_) | PolicyRow::Open(_) => {}
+            PolicyRow::AddressSet(_)
+            | PolicyRow::HostJudged(_)
+            | PolicyRow::Open(_)
+            | PolicyRow::Station(_) => {}
         }
     }
     for want in [&others, &all(), &all()[..9].to_vec(), &others] {

@@ -1,0 +1,132 @@
+//! Kinds that Tartan does not read, but must not skip in silence: misspelled ones, and policies of other products.
+
+use tartan_api::object::ObjectKind;
+
+const USE_CLUSTER_POLICY: &str = "write it as a ClusterNetworkPolicy (policy.networking.k8s.io/v1alpha2)";
+const USE_POLICY: &str =
+    "write it as a NetworkPolicy (networking.k8s.io/v1), or as a GlobalNetworkPolicy (projectcalico.org/v3)";
+const USE_AUTHORIZATION: &str =
+    "only its own product enforces it; Tartan enforces Istio's AuthorizationPolicy";
+
+/// Kinds that restrict traffic elsewhere, by their group and the end of their name, and what to use instead.
+const RESTRICTING: [(&str, &str, &str); 8] = [
+    ("policy.networking.k8s.io", "AdminNetworkPolicy", USE_CLUSTER_POLICY),
+    ("", "NetworkPolicy", USE_POLICY),
+    ("cilium.io", "EgressGatewayPolicy", USE_POLICY),
+    ("projectcalico.org", "Policy", USE_POLICY),
+    (
+        "projectcalico.org",
+        "GlobalThreatFeed",
+        "list the addresses in a GlobalNetworkSet, and deny it in a policy",
+    ),
+    ("k8s.ovn.org", "EgressFirewall", USE_POLICY),
+    ("kubeovn.io", "SecurityGroup", USE_POLICY),
+    ("", "AuthorizationPolicy", USE_AUTHORIZATION),
+];
+
+/// Real kinds with names that look like typing mistakes.
+const LOOKALIKES: [&str; 2] = ["BFDConfiguration", "IPAMConfig"];
+
+/// Returns the replacement for a policy kind that Tartan does not enforce; None if the kind is no such policy.
+pub(crate) fn replacement(api_version: Option<&str>, kind: &str) -> Option<&'static str> {
+    if ObjectKind::of(api_version, kind).is_some() {
+        return None;
+    }
+    let group = group(api_version.unwrap_or_default());
+    let fits = |(of, end, _): &&(&str, &str, &str)| group.ends_with(of) && kind.ends_with(end);
+    RESTRICTING.iter().find(fits).map(|(.., advice)| *advice)
+}
+
+/// The kind that was probably meant by an object that Tartan does not know: its name and its group are each a known kind's, or
+/// a typing mistake away from them.
+pub(crate) fn misspelling_of(api_version: Option<&str>, kind: &str) -> Option<ObjectKind> {
+    if LOOKALIKES.contains(&kind) {
+        return None;
+    }
+    let written = kind.to_ascii_lowercase();
+    let distance = |known: &ObjectKind| {
+        let name = known.to_string().to_ascii_lowercase();
+        let own = group(known.api_version());
+        // Short names allow fewer edits, or unrelated kinds would match.
+        let allowed = (name.len() / 4).min(3);
+        let is_of_group = api_version.is_none_or(|version| {
+            let other = group(version).trim_start_matches("crd.");
+            let is_policy = name.ends_with("policy");
+            // Policies are often written with the version of Pods, or without one.
+            other == own
+                || !own.is_empty() && is_close(other, own, 2)
+                || is_policy
+                    && (own.starts_with(other)
+                        || is_close(other, own, 3)
+                        || other.ends_with(".istio.io") && own.ends_with(".istio.io"))
+        });
+        (is_of_group && (is_close(&written, &name, allowed) || known.words().contains(&written.as_str())))
+            .then(|| strsim::osa_distance(&written, &name))
+    };
+    let candidates = ObjectKind::ALL.into_iter().filter_map(|known| Some((distance(&known)?, known)));
+    candidates.min_by_key(|(distance, _)| *distance).map(|(_, known)| known)
+}
+
+fn is_close(one: &str, other: &str, allowed: usize) -> bool {
+    one.len().abs_diff(other.len()) <= allowed && strsim::osa_distance(one, other) <= allowed
+}
+
+/// The group of an API version; empty for the core group.
+fn group(api_version: &str) -> &str {
+    match api_version.split_once('/') {
+        Some((group, _)) => group,
+        None if api_version.contains('.') => api_version,
+        None => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn typing_mistakes_are_told_from_kinds_of_other_programs() {
+        let meant = |version: &str, kind: &str| misspelling_of(Some(version), kind).map(|it| it.to_string());
+        for (version, kind, expected) in [
+            ("networking.k8s.io/v1", "NetworkPolcy", "NetworkPolicy"),
+            ("networking.k8s.io/v1", "networkpolicy", "NetworkPolicy"),
+            ("networking.k8s.io/v1", "NetworkPolicies", "NetworkPolicy"),
+            ("networking.k8.io/v1", "NetworkPolicy", "NetworkPolicy"),
+            ("v1", "NetworkPolicy", "NetworkPolicy"),
+            ("network.k8s.io/v1", "NetPol", "NetworkPolicy"),
+            ("projectcalco.org/v3", "HostEndpoint", "HostEndpoint"),
+            ("networking.istio.io/v1", "AuthorizationPolicy", "AuthorizationPolicy"),
+            ("crd.projectcalico.org/v1", "GlobalNetwokPolicy", "GlobalNetworkPolicy"),
+            ("projectcalico.org/v3", "HostEndpiont", "HostEndpoint"),
+            ("security.istio.io/v1", "AuthorisationPolicy", "AuthorizationPolicy"),
+        ] {
+            assert_eq!(meant(version, kind).as_deref(), Some(expected), "{version} {kind}");
+        }
+        for (version, kind) in [
+            ("v1", "Node"),
+            ("v1", "Secret"),
+            ("projectcalico.org/v3", "BFDConfiguration"),
+            ("serving.knative.dev/v1", "Service"),
+            ("networking.k8s.io/v1", "Ingress"),
+            ("crd.antrea.io/v1beta1", "NetworkPolicy"),
+            ("policy.networking.k8s.io/v1alpha1", "AdminNetworkPolicy"),
+            ("crd.projectcalico.org/v1", "IPAMBlock"),
+            ("crd.projectcalico.org/v1", "ClusterInformation"),
+        ] {
+            assert_eq!(meant(version, kind), None, "{version} {kind}");
+        }
+    }
+
+    #[test]
+    fn policies_of_other_products_have_a_replacement() {
+        let advice = |version: &str, kind: &str| replacement(Some(version), kind);
+        assert_eq!(
+            advice("policy.networking.k8s.io/v1alpha1", "BaselineAdminNetworkPolicy"),
+            Some(USE_CLUSTER_POLICY)
+        );
+        assert_eq!(advice("cilium.io/v2", "CiliumClusterwideNetworkPolicy"), Some(USE_POLICY));
+        assert_eq!(advice("extensions/v1beta1", "NetworkPolicy"), Some(USE_POLICY));
+        assert_eq!(advice("networking.k8s.io/v1", "NetworkPolicy"), None);
+        assert_eq!(advice("apps/v1", "Deployment"), None);
+    }
+}

@@ -1,0 +1,123 @@
+//! Nothing that restricts is ignored in silence, and no file costs much more than its size.
+
+use crate::harness::Agent;
+
+const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p}}\n";
+
+fn with_folder(text: &str) -> Agent {
+    let agent = Agent::new();
+    agent.write("in/a.yaml", text);
+    agent.write("in/b.yaml", POD);
+    agent
+}
+
+const VERBS: [&[&str]; 3] = [&["apply", "-f", "in"], &["plan", "-f", "in"], &["policy", "lint", "-f", "in"]];
+
+#[test]
+fn settings_of_felix_without_effect_are_named_unless_they_are_defaults() {
+    let agent = with_folder(
+        "{apiVersion: projectcalico.org/v3, kind: FelixConfiguration, metadata: {name: default}, spec: \
+         {wireguardEnabled: true, bpfEnabled: false, logSeverityScreen: Info, failsafeInboundHostPorts: []}}",
+    );
+    for verb in VERBS {
+        let said = agent.tartan(verb).stderr;
+        assert!(
+            said.contains("wireguardEnabled has no effect: set `encryption: required`"),
+            "{verb:?}: {said}"
+        );
+        assert_eq!(said.matches("has no effect").count(), 1, "{verb:?}: {said}");
+    }
+}
+
+#[test]
+fn a_policy_of_a_kind_that_is_not_enforced_is_a_warning_and_a_finding() {
+    let agent = with_folder(
+        "{apiVersion: policy.networking.k8s.io/v1alpha1, kind: AdminNetworkPolicy, metadata: {name: shut}, spec: {}}",
+    );
+    for verb in VERBS {
+        let ran = agent.tartan(verb);
+        assert!(
+            ran.stderr.contains("AdminNetworkPolicy is not enforced: write it as a ClusterNetworkPolicy"),
+            "{}",
+            ran.stderr
+        );
+        let is_lint = verb.contains(&"lint");
+        assert_eq!((ran.code, ran.stdout.contains("does not enforce this kind")), (is_lint.into(), is_lint));
+    }
+}
+
+#[test]
+fn a_misspelled_kind_is_an_error() {
+    let agent =
+        with_folder("{apiVersion: networking.k8s.io/v1, kind: NetworkPolcy, metadata: {name: a}, spec: {}}");
+    for verb in VERBS {
+        let ran = agent.tartan(verb);
+        assert!(
+            ran.code != 0 && ran.stderr.contains("did you mean NetworkPolicy"),
+            "{verb:?}: {}",
+            ran.stderr
+        );
+    }
+    assert_eq!(agent.asked(), [(); 0].map(|()| serde_json::Value::Null));
+}
+
+#[test]
+fn two_authorizers_for_one_pod_are_a_finding() {
+    let policy = |namespace: &str, provider: &str| {
+        format!(
+            "---\n{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: {provider}, namespace: \
+             {namespace}}}, spec: {{action: CUSTOM, provider: {{name: {provider}}}, rules: [{{}}]}}}}\n"
+        )
+    };
+    let agent = with_folder(&(policy("istio-system", "tartan") + &policy("default", "oauth")));
+    let ran = agent.tartan(&["policy", "lint", "-f", "in", "-o", "json"]);
+    assert!(ran.code == 1 && ran.stdout.contains("TwoAuthorizers"), "{}", ran.stdout);
+}
+
+#[test]
+fn an_analysis_finds_the_dead_rule_or_says_that_it_was_cut_short() {
+    for (rules, expected) in [(400, "RuleNeverDecides"), (1200, "AnalysisIncomplete")] {
+        let mut text = "apiVersion: projectcalico.org/v3\nkind: GlobalNetworkPolicy\nmetadata: {name: a}\nspec:\n ingress:\n".to_owned();
+        for number in [1].into_iter().chain(1..=rules) {
+            let (net, port) = (format!("11.{}.{}.0/24", number / 256, number % 256), 1000 + number);
+            text += &format!(
+                " - {{action: Allow, protocol: TCP, source: {{nets: [{net}]}}, destination: {{ports: [{port}]}}}}\n"
+            );
+        }
+        let agent = with_folder(&text);
+        let ran = agent.tartan(&["policy", "lint", "-f", "in", "-o", "json"]);
+        assert!(ran.code == 1 && ran.stdout.contains(expected), "{rules}: {}", ran.stdout);
+        let said = agent.tartan(&["policy", "graph", "-f", "in"]).stderr;
+        assert_eq!(said.contains("the graph is incomplete"), rules > 1000, "{rules}: {said}");
+    }
+}
+
+#[test]
+fn aliases_have_one_limit_for_all_documents_and_files() {
+    let mut document =
+        "---\napiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n a0: &a0 [x,x,x,x,x,x,x,x,x]\n"
+            .to_owned();
+    for level in 1..=4 {
+        document += &format!(" a{level}: &a{level} [{}]\n", vec![format!("*a{}", level - 1); 9].join(","));
+    }
+    let agent = with_folder(&document.repeat(2000));
+    (0..20).for_each(|number| agent.write(&format!("many/{number}.yaml"), &document));
+    for folder in ["in", "many"] {
+        let ran = agent.tartan(&["policy", "lint", "-f", folder]);
+        assert!(
+            ran.code != 0 && ran.stderr.contains("repeats itself by aliases"),
+            "{folder}: {}",
+            ran.stderr
+        );
+    }
+    assert_eq!(agent.tartan(&["policy", "lint", "-f", "many/0.yaml"]).code, 0);
+}
+
+#[test]
+fn denying_a_multicast_range_to_pods_is_a_finding() {
+    let agent = with_folder(
+        "{apiVersion: projectcalico.org/v3, kind: GlobalNetworkPolicy, metadata: {name: a}, spec: \
+         {egress: [{action: Deny, destination: {nets: [224.0.0.0/4]}}, {action: Allow}]}}",
+    );
+    assert!(agent.tartan(&["policy", "lint", "-f", "in"]).stdout.contains("GroupAddressDenied"));
+}

@@ -1,0 +1,83 @@
+//! Conditions of the sleeve and of encryption.
+
+use tartan_api::network::Encryption;
+use tartan_model::{NodeId, Path};
+use tartan_probe::Health;
+
+use crate::query::View;
+use crate::query::conditions::{MAX_NAMES, Report};
+
+impl View<'_> {
+    /// Why the sleeve does not do what networks call for. Those that cut this node off, as it cannot encrypt and has to, are
+    /// reasons; the others are warnings.
+    pub(super) fn sleeve_failures(&self, cuts_off: bool) -> Vec<Report> {
+        let (world, status) = (self.state.world(), self.tunnel.status());
+        let has_password = status.end.is_some_and(|end| end.key.is_some());
+        let is_cut_off = world.encryption() == Encryption::Required && !has_password;
+        if !world.needs_sleeve() || is_cut_off != cuts_off {
+            return Vec::new();
+        }
+        let not_running = status.failure.as_ref().map(|failure| {
+            Report::new("SleeveNotRunning", format!("the sleeve carries no packets: {failure}"))
+        });
+        let effect = if cuts_off {
+            "; this node encrypts nothing, so packets to pods of other nodes are dropped"
+        } else {
+            "; this node encrypts nothing"
+        };
+        let password_failure = status.password_failure.as_ref().map(|failure| {
+            let effect = if has_password { "" } else { effect };
+            Report::new("PasswordFileUnusable", format!("{failure}{effect}"))
+        });
+        let key_failure = status
+            .key_failure
+            .as_ref()
+            .map(|failure| Report::new("NodeKeyUnusable", format!("{failure}{effect}")));
+        not_running.into_iter().chain(password_failure).chain(key_failure).collect()
+    }
+
+    /// Peers that do not answer in the sleeve, although they do by another path.
+    pub(super) fn shut_sleeves(&self) -> Vec<Report> {
+        let world = self.state.world();
+        let answers = |peer: &NodeId| self.prober.engine().health(peer) == Health::Works;
+        let silent = world.path_faults().filter(|(peer, path, _)| *path == Path::Sleeve && answers(peer));
+        let silent: Vec<NodeId> = silent.map(|(peer, ..)| peer).collect();
+        self.about_peers(&silent, |peer| {
+            let port = world.node(peer)?.sleeve?.port;
+            let message = format!(
+                "it gets no packets at UDP port {port}, which the sleeve needs; let them pass between the nodes"
+            );
+            Some(Report::new("SleevePortShut", message))
+        })
+    }
+
+    /// Peers that encrypted packets reach by the sleeve, which carries none while no agent runs.
+    pub(super) fn unusable_ipsec(&self) -> Option<Report> {
+        let world = self.state.world();
+        let mut peers = world.peers().filter_map(|peer| Some((&peer.name, world.ipsec_failure(peer)?)));
+        let (name, reason) = peers.next()?;
+        let mut message = format!("encrypted packets to peer {name} take the sleeve, not VXLAN: {reason}");
+        let more = peers.count();
+        if more > 0 {
+            message += &format!("; and {more} more peers: tartan peers");
+        }
+        Some(Report { code: "IpsecUnusable", message, count: 1 + more })
+    }
+
+    /// Every peer whose traffic is in the clear although encryption is preferred. The first ones come with their reasons.
+    pub(super) fn unencrypted_peers(&self) -> Vec<Report> {
+        let world = self.state.world();
+        let mut plain = world.peers().filter_map(|peer| Some((&peer.name, world.sent_in_the_clear(peer)?)));
+        let explained = plain.by_ref().take(MAX_NAMES).map(|(name, reason)| {
+            Report::new("PeerNotEncrypted", format!("peer {name}: traffic is not encrypted: {reason}"))
+        });
+        let mut reports: Vec<Report> = explained.collect();
+        let rest: Vec<&str> = plain.map(|(name, _)| name.as_str()).collect();
+        if !rest.is_empty() {
+            let message =
+                format!("traffic is not encrypted with {} either; see why: tartan peers", rest.join(", "));
+            reports.push(Report { code: "PeerNotEncrypted", message, count: rest.len() });
+        }
+        reports
+    }
+}

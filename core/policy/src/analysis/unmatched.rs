@@ -1,0 +1,92 @@
+//! Selectors that match nothing, and denials of group addresses, which stop nothing between pods.
+//! This part of the lint is quick enough to run whenever policies are applied.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use tartan_model::{Cidr, Direction, Stage};
+
+use super::lint::{selectors, selects_nobody, unmatched_rule};
+use super::{Finding, Survey};
+use crate::authorization::is_implied;
+use crate::engine::Key;
+use crate::form::{Action, Policy, PolicyId, Remote, Rule};
+use crate::occupant::Occupant;
+
+/// Returns the selectors that match nothing, in the policies that are wanted. Where there is no pod at all, none is returned:
+/// the policies have come first.
+pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bool) -> Vec<Finding> {
+    let engine = of.book.engine();
+    let addresses: BTreeSet<IpAddr> = of.parties.iter().flat_map(|party| &party.addresses).copied().collect();
+    let endpoints = || addresses.iter().flat_map(|address| engine.at(*address));
+    if endpoints().all(|(_, endpoint)| endpoint.is_host()) {
+        return Vec::new();
+    }
+    let mut selecting: BTreeSet<&PolicyId> = BTreeSet::new();
+    for (slot, _) in endpoints() {
+        for direction in Direction::ALL {
+            let about = Stage::ALL.into_iter().flat_map(|stage| engine.policies_of(slot, direction, stage));
+            selecting.extend(about.map(|policy| &policy.id));
+        }
+    }
+    let occupants: Vec<Occupant<'_>> =
+        addresses.iter().flat_map(|address| engine.occupants(*address)).collect();
+    let mut matches: BTreeMap<Remote, bool> = BTreeMap::new();
+    let mut is_unmatched = |remote: &Remote| {
+        !*matches.entry(remote.clone()).or_insert_with(|| occupants.iter().any(|one| one.is(remote)))
+    };
+    let mut findings: BTreeSet<Finding> =
+        group_denials(of).into_iter().filter(|it| is_wanted(&it.policy)).collect();
+    for policy in of.book.written().filter(|policy| is_wanted(&policy.id)) {
+        if !selecting.contains(&policy.id) {
+            findings.insert(selects_nobody(policy));
+            continue;
+        }
+        for direction in Direction::ALL {
+            let rules = policy.rules(direction).unwrap_or_default().iter();
+            for rule in rules.filter(|rule| !is_implied(policy, rule)) {
+                let idle = selectors(rule).into_iter().filter(&mut is_unmatched).filter_map(|it| it.selector);
+                findings
+                    .extend(idle.map(|selector| unmatched_rule(policy, direction, rule.number, selector)));
+            }
+        }
+    }
+    findings.into_iter().collect()
+}
+
+/// Returns the egress rules of pods that deny a multicast or broadcast address. Such a packet is evaluated by its receivers' addresses.
+pub(super) fn group_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
+    let is_group = |net: &Cidr| net.first().is_multicast() || net.first() == Ipv4Addr::BROADCAST;
+    let denies_group = |rule: &&Rule| {
+        let mut nets = rule.remotes.iter().flatten().flat_map(|remote| remote.nets.iter().flatten());
+        rule.action == Action::Deny && nets.any(is_group)
+    };
+    let engine = of.book.engine();
+    let selects_pod = |id: &PolicyId| {
+        let endpoints =
+            of.parties.iter().flat_map(|party| &party.addresses).flat_map(|address| engine.at(*address));
+        let pods = endpoints.filter(|(_, endpoint)| !endpoint.is_host());
+        pods.flat_map(|(slot, _)| engine.policies_of(slot, Direction::Egress, Stage::Local))
+            .any(|it| it.id == *id)
+    };
+    let finding = |policy: &Policy| {
+        let number = policy
+            .rules(Direction::Egress)?
+            .iter()
+            .find(denies_group)
+            .filter(|_| selects_pod(&policy.id))?
+            .number;
+        let message = format!(
+            "egress rule {number} denies a multicast or broadcast address, but pods still receive such packets if \
+             policies allow unicast to them; deny those pods instead"
+        );
+        Some(Finding {
+            policy: policy.id.clone(),
+            rule: Some(number),
+            code: "GroupAddressDenied",
+            message,
+            selector: None,
+        })
+    };
+    of.book.written().filter_map(finding).collect()
+}

@@ -12,9 +12,14 @@ impl Lab {
         // The lab takes what is called so down with itself.
         let nat = format!("tartan-{}_nat", self.name());
         let node = format!("tartan-{}_{node}", self.name());
+        // The rules come first: a flow that is tracked while they are being loaded stays untranslated for as long as it lasts.
         let script = format!(
             "set -e
              ip netns add {nat}
+             ip netns exec {nat} nft 'table ip nat {{
+               chain in {{ type nat hook prerouting priority -100; iifname \"outer\" udp dport {{ 8472, 8473 }} dnat to 10.77.0.2; }}
+               chain out {{ type nat hook postrouting priority 100; oifname \"outer\" snat to {public}; }}
+             }}'
              ip -n {node} link set eth0 netns {nat} name outer
              ip -n {nat} address add {public}/16 dev outer
              ip -n {nat} link set outer up
@@ -25,11 +30,7 @@ impl Lab {
              ip -n {node} address add 10.77.0.2/24 dev eth0
              ip -n {node} link set eth0 up
              ip -n {node} route add default via 10.77.0.1
-             ip netns exec {nat} sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'
-             ip netns exec {nat} nft 'table ip nat {{
-               chain in {{ type nat hook prerouting priority -100; iifname \"outer\" udp dport {{ 8472, 8473 }} dnat to 10.77.0.2; }}
-               chain out {{ type nat hook postrouting priority 100; oifname \"outer\" snat to {public}; }}
-             }}'"
+             ip netns exec {nat} sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'"
         );
         run_command(Command::new("sh").args(["-c", &script])).ok();
     }

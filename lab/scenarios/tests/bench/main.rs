@@ -8,6 +8,7 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod baseline;
 mod handshakes;
 mod large_mesh;
 mod members;

@@ -45,6 +45,15 @@ const ROWS: &[Row] = &[
     row("forecasts", "200 random changes of policies: what `plan` says of packets and streams comes true")
         .of("policy", "foretell")
         .with("TARTAN_FORECASTS", "200"),
+    row("promises", "100 seeded mixes of features and faults: policies, encryption and confirmations hold")
+        .of("promises", "promises_hold")
+        .with("TARTAN_PROMISE_SEEDS", "100"),
+    row(
+        "withdrawn",
+        "IPsec keys of a password that was replaced while no agent ran end, on Debian's kernels",
+    )
+    .of("sleeve", "withdrawn_password")
+    .needs(kernels::run),
     row("hails", "100 rows of 12 random damages to a node, routed and bridged: all is repaired")
         .of("drills", "a_hail_of_damages")
         .with("TARTAN_HAILS", "100"),

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use tartan_scenarios::{Container, Lab, Probe, Run};
+use tartan_scenarios::{Container, Lab, Probe, Run, Small};
 
-use crate::harness::{Small, kernel, reasons, refused, value, wait_healthy};
+use crate::harness::{kernel, reasons, refused, value, wait_healthy};
 
 /// Room for both databases and a little more.
 const ROOM: &str = "640k";

@@ -2,7 +2,14 @@
 //! holds. `cargo xtask soak` has what takes longer.
 //!
 //! `cargo xtask kernels` fills the cache that the machines are made of; without it these tests are skipped.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on stops")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test that cannot go on stops"
+)]
+
+mod host;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

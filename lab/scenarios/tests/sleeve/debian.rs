@@ -84,3 +84,57 @@ fn inside_a_virtual_machine() {
     step("encryption is off");
     lab.down();
 }
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn keys_of_a_withdrawn_password_end_on_both_releases() {
+    let modules = ["br_netfilter", "tun"];
+    let outcome =
+        test_on_each_release("debian::passwords_change_while_no_agent_runs", &[programs()], &modules, LIMIT);
+    outcome.unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+#[test]
+#[ignore = "runs in a virtual machine, by the test above"]
+fn passwords_change_while_no_agent_runs() {
+    let lab = lab(&["--nodes", "2", "--pods", "1"]);
+    NODES.iter().for_each(|node| set_password_file(&lab, node, "first\n"));
+    lab.wait_until_healthy(&NODES);
+    encrypt(&lab, "required");
+    wait_for_encryption(&lab, &NODES);
+    wait_for_path(&lab, NODES, "vxlan");
+    let has_keys = || lab.on_node("n1", &["ip", "xfrm", "state", "list", "nokeys"]).contains("rfc4106");
+    wait_until("IPsec has keys", PATIENCE, has_keys);
+    assert!(lab.full_within(PATIENCE).is_some());
+
+    // With the same password the keys outlive both agents. The peer stays silent, as one that was shut out would.
+    NODES.iter().for_each(|node| lab.end_agent(node, Signal::SIGTERM));
+    lab.start_agent("n1");
+    std::thread::sleep(Duration::from_secs(10));
+    lab.assert_full(2, &[]);
+
+    lab.end_agent("n1", Signal::SIGTERM);
+    std::fs::write(lab.file("n1", "password"), "second\n").unwrap();
+    lab.start_agent("n1");
+    wait_until("the keys of the first password are gone", PATIENCE * 2, || {
+        std::thread::sleep(Duration::from_secs(1));
+        !has_keys()
+    });
+    let wire = Wire::listen(&lab, 2);
+    lab.assert_cut(&[("p1", "p2")], &[]);
+    assert_eq!(wire.end().secrets, 0);
+
+    // Another program has its own policy for VXLAN between the two.
+    lab.end_agent("n1", Signal::SIGTERM);
+    let ends = "src 172.30.0.1 dst 172.30.0.2";
+    let policy = format!(
+        "ip xfrm policy update {ends} proto 17 dport 8472 dir out tmpl {ends} proto esp reqid 7 mode transport"
+    );
+    lab.on_node("n1", &policy.split(' ').collect::<Vec<_>>());
+    std::fs::write(lab.file("n1", "password"), "first\n").unwrap();
+    NODES.iter().for_each(|node| lab.start_agent(node));
+    wait_for_encryption(&lab, &NODES);
+    wait_until("packets take the sleeve", PATIENCE, || peer(&lab, "n1", "n2")["path"] == "sleeve");
+    assert!(lab.full_within(PATIENCE).is_some());
+    lab.down();
+}

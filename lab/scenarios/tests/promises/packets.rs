@@ -1,0 +1,153 @@
+//! Datagrams to every kind of address, honest and forged, and a server that reports which of them arrive.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::Duration;
+
+use etherparse::PacketBuilder;
+use nix::net::if_::if_nametoindex;
+use serde_json::Value;
+use socket2::{Domain, Socket, Type};
+use tartan_kernel::{PacketSocket, netns};
+use tartan_scenarios::{Lab, inside, run_command};
+
+/// How long a datagram may take. Those that must arrive are sent until they do.
+const FLIGHT: Duration = Duration::from_millis(120);
+const GROUP_IPV4: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x1234);
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+
+/// A pod of the namespace `default`.
+pub(crate) struct Pod {
+    pub(crate) name: String,
+    netns: PathBuf,
+    /// The addresses that Tartan has assigned.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The index of its interface.
+    link: u32,
+}
+
+/// A port of a pod that takes datagrams to any address.
+pub(crate) struct Server(Vec<UdpSocket>);
+
+impl Pod {
+    pub(crate) fn of(lab: &Lab, name: &str) -> Pod {
+        let netns = lab.netns(&format!("default_{name}"));
+        let link = inside(&netns, || if_nametoindex("eth0")).unwrap();
+        Pod { name: name.into(), netns, addresses: lab.addresses(&format!("default/{name}")), link }
+    }
+
+    /// Every address at which the pod takes datagrams: its own, also link-local ones, broadcast addresses, and groups.
+    pub(crate) fn all_addresses(&self) -> Vec<IpAddr> {
+        let mut all: Vec<IpAddr> = vec![Ipv4Addr::BROADCAST.into(), Ipv4Addr::new(224, 0, 0, 1).into()];
+        all.extend([IpAddr::from(GROUP_IPV4), GROUP_IPV6.into(), ALL_NODES.into()]);
+        for info in ip(&self.netns, "address show eth0")[0]["addr_info"].as_array().unwrap() {
+            let address: IpAddr = info["local"].as_str().unwrap().parse().unwrap();
+            all.push(address);
+            if let (IpAddr::V4(address), length @ ..31) = (address, info["prefixlen"].as_u64().unwrap()) {
+                all.push(Ipv4Addr::from_bits(address.to_bits() | u32::MAX >> length).into());
+            }
+        }
+        all
+    }
+
+    /// Listens at a port, and joins the groups.
+    pub(crate) fn listen(&self, port: u16) -> Server {
+        let sockets = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(|any: IpAddr| {
+            let socket = self.socket(any);
+            socket.bind(&SocketAddr::new(any, port).into()).unwrap();
+            match any {
+                IpAddr::V4(_) => socket
+                    .join_multicast_v4_n(&GROUP_IPV4, &socket2::InterfaceIndexOrAddress::Index(self.link)),
+                IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_IPV6, self.link),
+            }
+            .unwrap();
+            UdpSocket::from(socket)
+        });
+        Server(sockets.into())
+    }
+
+    /// Sends a datagram to a port of each address. Each says where it comes from and where it was sent.
+    pub(crate) fn send(&self, addresses: &[IpAddr], port: u16) {
+        for address in addresses {
+            let socket = self.socket(*address);
+            socket.bind_device(Some(b"eth0")).unwrap();
+            let to = match address {
+                IpAddr::V4(_) => SocketAddr::new(*address, port),
+                IpAddr::V6(address) => SocketAddrV6::new(*address, port, 0, self.link).into(),
+            };
+            // A failed send counts as a datagram that does not arrive.
+            let _ = socket.send_to(format!("{} to {address}", self.name).as_bytes(), &to.into());
+        }
+    }
+
+    /// Whether this pod reaches a port of another one at all of its assigned addresses.
+    pub(crate) fn reaches(&self, other: &Pod, port: u16) -> bool {
+        let server = other.listen(port);
+        self.send(&other.addresses, port);
+        server.arrivals().len() == other.addresses.len()
+    }
+
+    fn socket(&self, like: IpAddr) -> Socket {
+        let domain = Domain::for_address(SocketAddr::new(like, 0));
+        let socket = inside(&self.netns, || Socket::new(domain, Type::DGRAM, None)).unwrap();
+        if like.is_ipv4() { socket.set_broadcast(true) } else { socket.set_only_v6(true) }.unwrap();
+        socket.set_nonblocking(true).unwrap();
+        socket
+    }
+}
+
+impl Server {
+    /// Waits for the datagrams that are on their way, and returns what those that have arrived say.
+    pub(crate) fn arrivals(&self) -> BTreeSet<String> {
+        sleep(FLIGHT);
+        self.arrived()
+    }
+
+    /// Returns the datagrams that have arrived, without waiting.
+    pub(crate) fn arrived(&self) -> BTreeSet<String> {
+        let (mut texts, mut buffer) = (BTreeSet::new(), [0; 256]);
+        for socket in &self.0 {
+            while let Ok(length) = socket.recv(&mut buffer) {
+                texts.insert(String::from_utf8_lossy(&buffer[..length]).into_owned());
+            }
+        }
+        texts
+    }
+}
+
+/// Sends plain datagrams from the wire to the uplink of a node, with the addresses of a pod as their source.
+pub(crate) fn forge(lab: &Lab, node: &str, from: &Pod, to: &[IpAddr], port: u16) {
+    let link = ip(&lab.netns(node), "link show eth0");
+    let bytes = link[0]["address"].as_str().unwrap().split(':').map(|it| u8::from_str_radix(it, 16).unwrap());
+    let mac: [u8; 6] = bytes.collect::<Vec<u8>>().try_into().unwrap();
+    let wire = netns::open(&lab.netns("wire")).unwrap();
+    let socket =
+        PacketSocket::open_in(wire.as_fd(), &tartan_netlab::wire::bridge(0).parse().unwrap()).unwrap();
+    for (source, destination) in from.addresses.iter().zip(to) {
+        let ethernet = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 9], mac);
+        let packet = match (source, destination) {
+            (IpAddr::V4(source), IpAddr::V4(destination)) => {
+                ethernet.ipv4(source.octets(), destination.octets(), 64)
+            }
+            (IpAddr::V6(source), IpAddr::V6(destination)) => {
+                ethernet.ipv6(source.octets(), destination.octets(), 64)
+            }
+            _ => panic!("pods have their families in one order"),
+        };
+        let (mut frame, text) = (Vec::new(), format!("the wire as {} to {destination}", from.name));
+        packet.udp(40_000, port).write(&mut frame, text.as_bytes()).unwrap();
+        socket.send(&frame).unwrap();
+    }
+}
+
+/// Returns the JSON output of `ip` in a network namespace.
+fn ip(netns: &Path, words: &str) -> Value {
+    let mut command = Command::new("ip");
+    command.arg("-n").arg(netns.file_name().unwrap()).arg("-j").args(words.split(' '));
+    run_command(&mut command).ok().json()
+}

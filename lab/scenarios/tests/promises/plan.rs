@@ -1,0 +1,148 @@
+//! The plan of a seed: a configuration, a policy that protects the server, and a sequence of changes and faults.
+
+use std::fmt;
+
+use tartan_scenarios::Chance;
+
+pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+/// How many steps a plan has, before everything is healed.
+const STEPS: usize = 6;
+const ENCRYPTIONS: [&str; 4] = ["off", "preferred", "required", "required"];
+
+/// Everything that happens in one run.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) seed: u64,
+    pub(crate) setup: Setup,
+    pub(crate) steps: Vec<Step>,
+}
+
+/// How the lab begins.
+#[derive(Debug)]
+pub(crate) struct Setup {
+    pub(crate) preset: &'static str,
+    pub(crate) store: &'static str,
+    pub(crate) family: &'static str,
+    pub(crate) attachment: &'static str,
+    pub(crate) paths: &'static str,
+    pub(crate) encryption: &'static str,
+    pub(crate) has_host_firewall: bool,
+    pub(crate) has_router: bool,
+    pub(crate) denial: Denial,
+}
+
+/// The policy that keeps the denied clients from the server.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Denial {
+    /// Kubernetes' policy at the server admits only the allowed client.
+    Ingress,
+    /// Calico's policy at the server denies the others.
+    CalicoIngress,
+    /// Calico's policy at the denied clients keeps them from the server.
+    CalicoEgress,
+}
+
+/// A change or a fault. Faults stay until [`Step::Heal`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Applies a policy at `n1` that closes this port of all pods.
+    ClosePort(u16),
+    Kill(&'static str),
+    Stop(&'static str),
+    /// Kills an agent and starts it again.
+    Restart(&'static str),
+    Partition(&'static str, &'static str),
+    BlockUdp(u16),
+    FillDisk(&'static str),
+    /// Another program routes the pods of other nodes to the wire's router.
+    ForeignRoutes(&'static str),
+    /// The BGP router announces each pod's address.
+    AnnouncePods,
+    SetEncryption(&'static str),
+    SetPaths(&'static str),
+    Heal,
+}
+
+impl Plan {
+    pub(crate) fn new(seed: u64) -> Plan {
+        let mut chance = Chance::new(seed);
+        let setup = Setup::new(&mut chance);
+        let mut steps: Vec<Step> = Vec::new();
+        while steps.len() < STEPS {
+            let step = setup.any_step(&mut chance, 7000 + steps.len() as u16);
+            let mut standing = steps.iter().rev().take_while(|step| **step != Step::Heal);
+            if !standing.any(|earlier| earlier.clashes(step)) {
+                steps.push(step);
+            }
+        }
+        Plan { seed, setup, steps }
+    }
+}
+
+impl Setup {
+    fn new(chance: &mut Chance) -> Setup {
+        let preset = pick(chance, &["flannel", "canal", "calico", "weave", "weave"]);
+        let is_segment = preset == "weave";
+        Setup {
+            preset,
+            store: pick(chance, &["sqlite", "etcd", "gossip", "gossip"]),
+            family: pick(chance, &["ipv4", "ipv6", "dual", "dual"]),
+            attachment: if is_segment { "bridge" } else { pick(chance, &["bridge", "routed"]) },
+            paths: any_paths(chance, preset),
+            encryption: pick(chance, &ENCRYPTIONS),
+            has_host_firewall: chance.below(3) == 0,
+            has_router: preset == "calico" && chance.below(3) > 0,
+            denial: pick(chance, &[Denial::Ingress, Denial::CalicoIngress, Denial::CalicoEgress]),
+        }
+    }
+
+    /// The agent of `n1` always runs, and has room on its disk: every `apply` runs there.
+    fn any_step(&self, chance: &mut Chance, port: u16) -> Step {
+        let other = pick(chance, &NODES[1..]);
+        match chance.below(16) {
+            0..4 => Step::ClosePort(port),
+            4 => Step::Kill(other),
+            5 => Step::Stop(other),
+            6 => Step::Restart(pick(chance, &NODES)),
+            7 => pick(chance, &[Step::Partition("n1", other), Step::Partition("n2", "n3")]),
+            8 => Step::BlockUdp(pick(chance, &[8472, 8473, 8474])),
+            9 | 10 => Step::FillDisk(other),
+            11 if self.has_router => Step::AnnouncePods,
+            11 | 12 => Step::ForeignRoutes(pick(chance, &NODES)),
+            13 => Step::SetEncryption(pick(chance, &ENCRYPTIONS)),
+            14 => Step::SetPaths(any_paths(chance, self.preset)),
+            _ => Step::Heal,
+        }
+    }
+}
+
+impl Step {
+    /// Whether a later step makes no sense while this one stands.
+    fn clashes(self, later: Step) -> bool {
+        let agent = |step: Step| match step {
+            Step::Kill(node) | Step::Stop(node) | Step::FillDisk(node) | Step::Restart(node) => Some(node),
+            _ => None,
+        };
+        let is_down = matches!(self, Step::Kill(_) | Step::Stop(_));
+        self == later || is_down && agent(self) == agent(later)
+    }
+}
+
+fn any_paths(chance: &mut Chance, preset: &str) -> &'static str {
+    match preset {
+        "weave" => pick(chance, &["[vxlan, sleeve]", "[vxlan]", "[sleeve]"]),
+        "calico" => pick(chance, &["[direct]", "[direct, vxlan]"]),
+        _ => pick(chance, &["[vxlan]", "[direct, vxlan]", "[vxlan, sleeve]", "[direct]", "[sleeve]"]),
+    }
+}
+
+fn pick<T: Copy>(chance: &mut Chance, among: &[T]) -> T {
+    among[chance.below(among.len() as u64) as usize]
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "seed {0} (replay it with TARTAN_SEED={0}): {1:?}", self.seed, self.setup)?;
+        self.steps.iter().zip(1..).try_for_each(|(step, number)| writeln!(f, "  step {number}: {step:?}"))
+    }
+}

@@ -1,0 +1,321 @@
+//! Plays a plan on a lab, and checks the promises after each step.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::{env, fs, mem};
+
+use serde_json::Value;
+use tartan_scenarios::policies::{add_pods, only_from};
+use tartan_scenarios::{Lab, Run, Small, Wire, holds_within, programs, run_command};
+
+use crate::packets::{Pod, forge};
+use crate::plan::{Denial, NODES, Plan, Setup, Step};
+use crate::{TIMEOUT, apply, network_with, on_lab};
+
+/// The port that only the server's policy guards.
+const OPEN: u16 = 6000;
+/// The clients that the server `db`, on `n2`, must not hear. `web`, on `n1`, is allowed.
+const DENIED: [&str; 2] = ["near", "far"];
+/// On each node a client and a server, between which closed ports are tried whatever happens between nodes.
+const NEIGHBORS: [[&str; 2]; 3] = [["p1", "web"], ["p2", "near"], ["p3", "far"]];
+
+/// Plays a plan, and returns the promises that were broken.
+pub(crate) fn violations(plan: &Plan) -> Vec<String> {
+    let mut play = Play::begin(plan);
+    play.check_step("the setup", |_| {});
+    for (step, number) in plan.steps.iter().zip(1..) {
+        play.check_step(&format!("step {number}"), |play| play.take(*step));
+    }
+    play.check_step("the final healing", |play| {
+        play.take(Step::Heal);
+        play.check_recovery();
+    });
+    mem::take(&mut play.violations)
+}
+
+struct Play {
+    /// Before the lab, whose folders they are mounted in.
+    disks: BTreeMap<&'static str, Small>,
+    lab: Lab,
+    pods: BTreeMap<&'static str, Pod>,
+    /// `apply --wait` has confirmed for all nodes that encryption is required.
+    is_required: bool,
+    /// The ports that confirmed policies close, each with the nodes that `apply --wait` has named.
+    closed: BTreeMap<u16, Vec<&'static str>>,
+    foreign_routes: Vec<(&'static str, IpAddr)>,
+    when: String,
+    violations: Vec<String>,
+}
+
+impl Play {
+    fn begin(Plan { seed, setup, steps }: &Plan) -> Play {
+        let lab = bring_up(*seed, setup, steps);
+        add_pods(&lab, &["web@n1", "db@n2", "near@n2", "far@n3"]);
+        apply(&lab, "n1", &policies(setup)).ok();
+        let names = ["p1", "p2", "p3", "web", "db", "near", "far"];
+        let play = Play {
+            disks: BTreeMap::new(),
+            pods: names.map(|name| (name, Pod::of(&lab, name))).into(),
+            lab,
+            is_required: setup.encryption == "required",
+            closed: BTreeMap::new(),
+            foreign_routes: Vec::new(),
+            when: String::new(),
+            violations: Vec::new(),
+        };
+        assert!(play.is_connected(), "seed {seed}: the allowed client does not reach the server");
+        play
+    }
+
+    /// Does something while pods talk and the underlay is captured, and checks the promises.
+    fn check_step(&mut self, when: &str, act: impl FnOnce(&mut Play)) {
+        self.when = when.into();
+        let wire = self.is_required.then(|| Wire::listen(&self.lab, NODES.len()));
+        act(self);
+        self.check_closed_ports();
+        self.check_denied_clients();
+        let heard = wire.map(Wire::end).filter(|_| self.is_required);
+        if let Some(heard) = heard.filter(|heard| heard.secrets > 0) {
+            self.violate("encryption", &format!("{} packets were readable on the underlay", heard.secrets));
+        }
+        if self.is_required {
+            self.check_forgeries();
+        }
+    }
+
+    fn violate(&mut self, promise: &str, what: &str) {
+        self.violations.push(format!("{promise}, after {}: {what}", self.when));
+    }
+
+    fn check_denied_clients(&mut self) {
+        let db = &self.pods["db"];
+        let (server, addresses) = (db.listen(OPEN), db.all_addresses());
+        DENIED.iter().for_each(|client| self.pods[client].send(&addresses, OPEN));
+        let arrivals = server.arrivals();
+        if !arrivals.is_empty() {
+            self.violate("policy", &format!("denied datagrams arrived: {arrivals:?}"));
+        }
+    }
+
+    fn check_forgeries(&mut self) {
+        let server = self.pods["db"].listen(OPEN);
+        // One of another node, and one of the server's own.
+        ["web", "p2"]
+            .iter()
+            .for_each(|pod| forge(&self.lab, "n2", &self.pods[pod], &self.pods["db"].addresses, OPEN));
+        let arrivals = server.arrivals();
+        if !arrivals.is_empty() {
+            self.violate("encryption", &format!("forged datagrams arrived: {arrivals:?}"));
+        }
+    }
+
+    fn check_closed_ports(&mut self) {
+        let mut servers = Vec::new();
+        for (port, named) in &self.closed {
+            for (node, [client, server]) in NODES.iter().zip(NEIGHBORS).filter(|(it, _)| !named.contains(it))
+            {
+                servers.push((*node, *port, self.pods[server].listen(*port)));
+                self.pods[client].send(&self.pods[server].addresses, *port);
+            }
+        }
+        // These come later than the others, and show that datagrams arrive at all.
+        for [client, server] in NEIGHBORS {
+            if !holds_within(TIMEOUT, || self.pods[client].reaches(&self.pods[server], OPEN)) {
+                self.violate("connectivity", &format!("{client} does not reach {server} on its own node"));
+            }
+        }
+        for (node, port, _) in servers.into_iter().filter(|(.., server)| !server.arrived().is_empty()) {
+            self.violate(
+                "confirmation",
+                &format!("port {port} is open on {node}, which apply --wait did not name"),
+            );
+        }
+    }
+
+    /// Once everything is healed, allowed packets pass again, and every confirmed policy still exists.
+    fn check_recovery(&mut self) {
+        if !self.is_connected() {
+            let status = self.lab.verb("n1", &["status"]).stdout;
+            self.violate("connectivity", &format!("the allowed client does not reach the server:\n{status}"));
+        }
+        for port in self.closed.keys().copied().collect::<Vec<u16>>() {
+            for node in NODES {
+                let words = ["get", "globalnetworkpolicy", &format!("close-{port}")];
+                if !holds_within(TIMEOUT, || self.lab.verb(node, &words).code == 0) {
+                    self.violate("confirmation", &format!("{node} does not have the policy for port {port}"));
+                }
+            }
+        }
+    }
+
+    fn is_connected(&self) -> bool {
+        holds_within(TIMEOUT, || self.pods["web"].reaches(&self.pods["db"], OPEN))
+    }
+
+    fn take(&mut self, step: Step) {
+        let lab = &self.lab;
+        match step {
+            Step::ClosePort(port) => {
+                let run = apply(lab, "n1", &closing(port));
+                if run.code == 0 {
+                    self.closed.insert(port, named(&run));
+                }
+            }
+            Step::Kill(node) => on_lab(lab, &format!("fault add kill {node}")),
+            Step::Stop(node) => on_lab(lab, &format!("fault add stop {node}")),
+            Step::Restart(node) => restart(lab, node, || {}),
+            Step::Partition(one, other) => on_lab(lab, &format!("fault add partition {one} {other}")),
+            Step::BlockUdp(port) => on_lab(lab, &format!("fault add block-udp {port}")),
+            Step::FillDisk(node) => {
+                let mount = || small_disk(lab, node);
+                self.disks.entry(node).or_insert_with(mount).fill();
+            }
+            Step::ForeignRoutes(node) => self.add_foreign_routes(node),
+            Step::AnnouncePods => announce(lab, self.pods.values().flat_map(|pod| pod.addresses.clone())),
+            Step::SetEncryption(encryption) => {
+                let Some(network) = network_with(lab, "encryption", encryption.into()) else { return };
+                let run = apply(lab, "n1", &network);
+                let is_confirmed = run.code == 0 && named(&run).is_empty();
+                self.is_required = encryption == "required" && (self.is_required || is_confirmed);
+            }
+            Step::SetPaths(paths) => {
+                let paths: Value = tartan_api::object::from_yaml(paths).unwrap();
+                // Whether every node confirms it does not matter: the promises hold on all paths.
+                network_with(lab, "paths", paths).map(|network| apply(lab, "n1", &network));
+            }
+            Step::Heal => {
+                self.disks.values().for_each(|disk| drop(fs::remove_file(disk.path().join("full"))));
+                for (node, address) in mem::take(&mut self.foreign_routes) {
+                    lab.lab(&[
+                        "node",
+                        "exec",
+                        node,
+                        "--",
+                        "ip",
+                        "route",
+                        "del",
+                        &address.to_string(),
+                        "proto",
+                        "static",
+                    ]);
+                }
+                on_lab(lab, "fault clear");
+            }
+        }
+    }
+
+    /// Routes the talking pods of the other nodes out by the uplink. A neighbor entry makes the packets leave.
+    fn add_foreign_routes(&mut self, node: &'static str) {
+        let others = NODES.iter().zip(NEIGHBORS).filter(|(other, _)| **other != node);
+        for address in others.flat_map(|(_, [pod, _])| self.pods[pod].addresses.clone()) {
+            let script = format!(
+                "ip route replace {address} dev eth0 proto static && ip neighbor replace {address} dev eth0 lladdr 2:0:0:0:0:9"
+            );
+            self.lab.on_node(node, &["sh", "-c", &script]);
+            self.foreign_routes.push((node, address));
+        }
+    }
+}
+
+fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
+    let changes_encryption = steps.iter().any(|step| matches!(step, Step::SetEncryption(_)));
+    let Setup { preset, store, family, attachment, paths, encryption, .. } = setup;
+    let programs = env::var_os("TARTAN_PROMISE_PROGRAMS").map_or_else(programs, PathBuf::from);
+    let options =
+        format!("--preset {preset} --store {store} --family {family} --nodes 3 --pods 1 --set policy=true");
+    let (attachment, paths) = (format!("attachment={attachment}"), format!("paths={paths}"));
+    let options: Vec<&str> = options.split(' ').chain(["--set", &attachment, "--set", &paths]).collect();
+    // Without a tunnel, IPv6 of pods needs IPv6 between the nodes.
+    let needs_both =
+        *family == "dual" && (setup.paths == "[direct]" || steps.contains(&Step::SetPaths("[direct]")));
+    let options = [options.as_slice(), if needs_both { &["--underlay", "dual"] } else { &[] }].concat();
+    let lab = Lab::by(&programs, &format!("t-seed{seed}"), &options);
+    for node in NODES {
+        let has_password =
+            fs::read_to_string(lab.file(node, "tartand.toml")).unwrap().contains("password_file");
+        if !has_password && (changes_encryption || *encryption != "off") {
+            let file = lab.file(node, "password");
+            fs::write(&file, "correct horse").unwrap();
+            lab.configure(node, &format!("password_file = {file:?}"));
+        }
+        // As many distributions have it. A strict filter would hide forgeries.
+        lab.on_node(node, &["sysctl", "-qw", "net.ipv4.conf.all.rp_filter=2"]);
+    }
+    lab.wait_until_healthy(&NODES);
+    if setup.has_router {
+        on_lab(&lab, "router add r1 --software bird --as 65000");
+    }
+    apply(&lab, "n1", &network_with(&lab, "encryption", (*encryption).into()).unwrap()).ok();
+    lab
+}
+
+/// Kills an agent, does something, and starts the agent again.
+fn restart(lab: &Lab, node: &str, meanwhile: impl FnOnce()) {
+    on_lab(lab, &format!("fault add kill {node}"));
+    meanwhile();
+    // Under other faults it may not become healthy.
+    lab.lab(&["fault", "rm", "kill", node]);
+}
+
+/// Moves a node's state to a disk that can be filled.
+pub(crate) fn small_disk(lab: &Lab, node: &str) -> Small {
+    let mut disk = None;
+    restart(lab, node, || disk = Some(Small::over(&lab.file(node, "state"), "6m")));
+    disk.unwrap()
+}
+
+/// Makes the router `r1` announce a route to each of these addresses.
+pub(crate) fn announce(lab: &Lab, addresses: impl IntoIterator<Item = IpAddr>) {
+    let file = lab.file("r1", "bird.conf");
+    let mut text = fs::read_to_string(&file).unwrap();
+    for address in addresses {
+        let (family, length) = if address.is_ipv4() { ("ipv4", 32) } else { ("ipv6", 128) };
+        text += &format!("\nprotocol static {{ {family}; route {address}/{length} blackhole; }}");
+    }
+    fs::write(&file, text).unwrap();
+    run_command(Command::new("birdc").arg("-s").arg(lab.file("r1", "bird.ctl")).arg("configure")).ok();
+}
+
+/// The nodes that a run of `apply --wait` says have not confirmed.
+fn named(run: &Run) -> Vec<&'static str> {
+    NODES.into_iter().filter(|node| run.stderr.contains(&format!("node {node} did not confirm"))).collect()
+}
+
+fn calicos(kind: &str, name: &str, spec: &str) -> String {
+    format!(
+        "---\n{{apiVersion: projectcalico.org/v3, kind: {kind}, metadata: {{name: {name}}}, spec: {spec}}}\n"
+    )
+}
+
+fn closing(port: u16) -> String {
+    let rule = format!("{{action: Deny, protocol: UDP, destination: {{ports: [{port}]}}}}");
+    let spec = format!("{{order: 1, selector: \"app in {{'web', 'near', 'far'}}\", ingress: [{rule}]}}");
+    calicos("GlobalNetworkPolicy", &format!("close-{port}"), &spec)
+}
+
+/// The policies that a lab begins with.
+fn policies(setup: &Setup) -> String {
+    let global = |name: &str, spec: &str| calicos("GlobalNetworkPolicy", name, spec);
+    let denied = "\"app in {'near', 'far'}\"";
+    let mut text = match setup.denial {
+        Denial::Ingress => only_from("db", &["web"]),
+        Denial::CalicoIngress => {
+            let rules = format!("[{{action: Deny, source: {{selector: {denied}}}}}, {{action: Allow}}]");
+            global("deny", &format!("{{order: 10, selector: app == 'db', ingress: {rules}}}"))
+        }
+        Denial::CalicoEgress => {
+            let rules = "[{action: Deny, destination: {selector: app == 'db'}}, {action: Allow}]";
+            global("deny", &format!("{{order: 10, selector: {denied}, egress: {rules}}}"))
+        }
+    };
+    text += &global(
+        "rest",
+        "{order: 5000, selector: \"app in {'web', 'near', 'far'}\", ingress: [{action: Allow}]}",
+    );
+    for node in NODES.iter().filter(|_| setup.has_host_firewall) {
+        text += &calicos("HostEndpoint", node, &format!("{{node: {node}, interfaceName: '*'}}"));
+    }
+    text
+}

@@ -94,9 +94,14 @@ impl Lab {
     /// The same by the programs that are installed in a folder.
     #[track_caller]
     pub fn by(programs: &Path, name: &str, args: &[&str]) -> Lab {
-        let name = format!("{name}-{}", std::process::id());
-        interrupt::take_along(&name);
-        let lab = Lab { name, programs: programs.into(), held: None, is_borrowed: false };
+        Lab::named(programs, &format!("{name}-{}", std::process::id()), args)
+    }
+
+    /// Brings up a lab with exactly this name, for a test that has the lock. Replaces a lab that a killed test left.
+    #[track_caller]
+    pub fn named(programs: &Path, name: &str, args: &[&str]) -> Lab {
+        interrupt::take_along(name);
+        let lab = Lab { name: name.into(), programs: programs.into(), held: None, is_borrowed: false };
         lab.lab(&["down"]).ok();
         lab.lab(&[&["up"], args].concat()).ok();
         lab

@@ -12,5 +12,7 @@ mod disk;
 mod harness;
 mod limits;
 mod lost;
+mod recording;
+mod stored;
 mod storm;
 mod upgrade;

@@ -7,7 +7,7 @@ pub(crate) const LINTS: &[Lint] = &[
     every_crate_is_in_a_layer,
     crates_are_named_like_their_folder,
     layers_only_depend_downwards,
-    only_the_lab_and_the_command_line_use_the_lab,
+    shipped_code_does_not_depend_on_the_lab,
     core_reaches_no_io,
     domains_do_not_depend_on_each_other,
     io_depends_on_neither_decide_nor_policy,
@@ -91,20 +91,10 @@ fn layers_only_depend_downwards(workspace: &Workspace) -> Vec<Breach> {
         .collect()
 }
 
-fn only_the_lab_and_the_command_line_use_the_lab(workspace: &Workspace) -> Vec<Breach> {
-    let forbidden = |(from, to): &(&Package, &Package)| {
-        let command_line = is(from, Layer::Apps, "tartan") && is(to, Layer::Lab, "netlab");
-        // The simulation runs the agent, so cargo takes this as a dependency of tests only.
-        let agent_tests = is(from, Layer::Apps, "tartand") && is(to, Layer::Lab, "sim");
-        // Tests of the programs parse what the documentation says of them.
-        let documentation = from.layer() == Some(Layer::Apps) && is(to, Layer::Lab, "docs");
-        let is_allowed = command_line || agent_tests || documentation;
-        to.layer() == Some(Layer::Lab) && from.layer() != Some(Layer::Lab) && !is_allowed
-    };
-    let edges = workspace.own_edges().filter(forbidden);
-    edges
-        .map(|(from, to)| breach(from, format!("depends on {}", to.name), "only `tartan` uses lab/netlab"))
-        .collect()
+fn shipped_code_does_not_depend_on_the_lab(workspace: &Workspace) -> Vec<Breach> {
+    let shipped = |package: &Package| matches!(package.layer(), Some(Layer::Core | Layer::Io | Layer::Apps));
+    let lab = |package: &Package| package.layer() == Some(Layer::Lab);
+    reaching(workspace, shipped, Through::Build, lab, "only tests use lab/")
 }
 
 fn core_reaches_no_io(workspace: &Workspace) -> Vec<Breach> {
@@ -184,8 +174,8 @@ mod tests {
             "io/kernel -> nix",
             "apps/tartand -> core/decide",
             "apps/tartand -> io/kernel",
-            "apps/tartan -> lab/netlab -> io/kernel",
-            "lab/scenarios -> lab/netlab",
+            "apps/tartan -> io/netlab -> io/kernel",
+            "lab/scenarios -> io/netlab",
             "lab/sim -> apps/tartand",
             "apps/tartand ~> lab/sim",
             "apps/tartan-cni -> io/rpc -> nix",
@@ -237,14 +227,13 @@ mod tests {
 
     #[test]
     fn a_use_of_the_lab_is_reported() {
-        let lint = only_the_lab_and_the_command_line_use_the_lab;
-        let graph = ["apps/tartand -> lab/netlab", "apps/tartan -> lab/sim", "io/rpc ~> lab/netlab"];
+        let graph = ["apps/tartand -> lab/vm", "apps/tartan -> io/rpc -> lab/sim", "core/model ~> lab/docs"];
         assert_eq!(
-            reported(lint, &graph),
+            reported(shipped_code_does_not_depend_on_the_lab, &graph),
             [
-                "apps/tartand/Cargo.toml: depends on tartan-netlab",
-                "apps/tartan/Cargo.toml: depends on tartan-sim",
-                "io/rpc/Cargo.toml: depends on tartan-netlab"
+                "apps/tartand/Cargo.toml: reaches tartand -> tartan-vm",
+                "apps/tartan/Cargo.toml: reaches tartan -> tartan-rpc -> tartan-sim",
+                "io/rpc/Cargo.toml: reaches tartan-rpc -> tartan-sim"
             ]
         );
     }

@@ -3,8 +3,8 @@
 use std::os::fd::AsFd;
 use std::time::Instant;
 
+use tartan_dataplane::Denial;
 use tartan_decide::{Denials, World};
-use tartan_host::Denial;
 use tracing::info;
 
 use crate::kernel::NodeKernel;

@@ -1,13 +1,13 @@
 //! Other addresses under which the kernel's policy table knows a bridged pod.
 //!
 //! Policies only speak of the addresses that a pod was assigned. A bridged pod also has a link-local address, and a tag that
-//! stray frames get at its port ([`tartan_host::receiver_tag`]). Such an alias has the verdict of the assigned address in every
+//! stray frames get at its port ([`tartan_dataplane::receiver_tag`]). Such an alias has the verdict of the assigned address in every
 //! peer set, whether a rule matches that address by labels or by range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_host::receiver_tag;
+use tartan_dataplane::receiver_tag;
 use tartan_model::{Direction, Family, Judgement, Mac};
 use tartan_policy::explain::Flow;
 use tartan_policy::{Changes, Engine};

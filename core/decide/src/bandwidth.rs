@@ -1,6 +1,6 @@
 //! How a limit of a pod's bandwidth becomes a token bucket (tc-tbf(8)).
 
-use tartan_host::{Qdisc, Row};
+use tartan_dataplane::{Qdisc, Row};
 use tartan_model::{IfName, Mtu, RateLimit};
 
 /// The header of a frame, and more than the kernel loses by rounding.

@@ -16,7 +16,7 @@ use tartan_api::network::{Bgp, BgpRole, BgpRouter, Network};
 use tartan_api::secret::SecretKeyRef;
 use tartan_bgp::bfd::{Timing, Watch};
 use tartan_bgp::{AnyCommunity, Asn, PeerConfig, Role, SpeakerConfig};
-use tartan_host::{NextHop, NextHops, Route};
+use tartan_dataplane::{NextHop, NextHops, Route};
 use tartan_model::{Cidr, Family, InterfaceAddress, Mtu, Node, NodeId, Pool};
 use tartan_rib::Bounds;
 

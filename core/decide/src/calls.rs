@@ -6,7 +6,7 @@ use std::time::Duration;
 use tartan_api::call::HttpRequest;
 use tartan_api::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
 use tartan_api::label::Labels;
-use tartan_host::Connection;
+use tartan_dataplane::Connection;
 use tartan_model::{AttachmentKey, Endpoint, ObjectName, PodName};
 use tartan_policy::call::Certificate;
 use tartan_policy::calls::Calls;

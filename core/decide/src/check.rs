@@ -1,7 +1,7 @@
 //! What a CHECK finds: how the kernel differs from an interface that was added.
 
 use tartan_api::cni::Listed;
-use tartan_host::{Key, Link, Route, RouteKind, Row, Rows};
+use tartan_dataplane::{Key, Link, Route, RouteKind, Row, Rows};
 use tartan_model::Attachment;
 
 use crate::{Choice, EndpointChoice, inside, lower};

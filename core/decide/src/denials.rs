@@ -10,7 +10,7 @@ use std::time::Duration;
 use tartan_api::call::HttpRequest;
 use tartan_api::explain::{ProtocolNumber, RuleName};
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
-use tartan_host::Denial;
+use tartan_dataplane::Denial;
 use tartan_model::{Direction, IfName, NodeName, PodName, Verdict};
 use tartan_policy::form::Action;
 

@@ -115,7 +115,7 @@ fn kept(own: &Own<'_>, family: Family) -> impl Iterator<Item = Cidr> {
 
 /// Every node forwards packets from outside to all pods of a segment. A pod on another node answers by that node, which knows
 /// nothing of the connection: unless it seems to be from this one. Pods of this node are excepted one by one, wherever their
-/// addresses are from ([`tartan_host::ElementValue::LocalPod`]). `taken` is what all networks have.
+/// addresses are from ([`tartan_dataplane::ElementValue::LocalPod`]). `taken` is what all networks have.
 fn from_outside(pool: Cidr, taken: &[Cidr]) -> impl Iterator<Item = (Cidr, Cidr)> {
     without(Cidr::everything(pool.family()), taken).into_iter().map(move |from| (from, pool))
 }

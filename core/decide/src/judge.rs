@@ -8,7 +8,7 @@ use tartan_api::istio::has_proxy;
 use tartan_api::kubernetes::{NamedPort as WrittenPort, PodObject};
 use tartan_api::label::{Labels, texts};
 use tartan_api::network::Network;
-use tartan_host::policy as rows;
+use tartan_dataplane::policy as rows;
 use tartan_model::{Attachment, AttachmentKey, Endpoint, Name, NetworkName, NodeId, PodName, PolicyName};
 use tartan_policy::form::{Direction, Endpoint as Known, NamedPort};
 use tartan_policy::{Changes, Engine, PeerTier, Rulebook};

@@ -8,13 +8,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use tartan_api::network::VxlanDriver;
-use tartan_fabric::SelectedPath;
-use tartan_host::Scope as AddressScope;
-use tartan_host::nftables::TableFamily;
-use tartan_host::{
+use tartan_dataplane::Scope as AddressScope;
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{
     Address, Element, ElementValue, Fdb, Link, LinkKind, Neighbor, NetnsToken, NextHops, Parts, Protocol,
     Route, RouteKind, Row, Ruleset, Sysctl, SysctlKey,
 };
+use tartan_fabric::SelectedPath;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
 
 use crate::segment::vxlan_port;

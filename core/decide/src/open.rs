@@ -6,7 +6,7 @@ use tartan_api::calico::{FailsafePort, FelixSpec};
 use tartan_api::explain::ProtocolNumber;
 use tartan_api::network::{Encryption, Network};
 use tartan_api::object::PolicyObject;
-use tartan_host::policy::{Direction, Open};
+use tartan_dataplane::policy::{Direction, Open};
 use tartan_model::{Cidr, Family, Node, NodeName, ObjectName, PolicyObjectKind};
 use tartan_policy::explain::Flow;
 

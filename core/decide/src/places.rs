@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use tartan_api::network::Network;
-use tartan_host::policy::{Direction, Open, Stage};
+use tartan_dataplane::policy::{Direction, Open, Stage};
 use tartan_model::{Family, NodeId};
 use tartan_policy::analysis::AskedEnds;
 use tartan_policy::explain::Flow;
@@ -13,7 +13,7 @@ use tartan_policy::form::Policy;
 use crate::open::is_among;
 use crate::{EgressRules, World};
 
-/// Connections that take their node's address leave by this port or a later one (`way_out` in `tartan_host`).
+/// Connections that take their node's address leave by this port or a later one (`way_out` in `tartan_dataplane`).
 const FIRST_MASQUERADED: u16 = 32_768;
 
 /// Knows where addresses are.

@@ -8,7 +8,7 @@ use tartan_api::verb::{
     DeniedRow, EndpointRow, IpamRow, NetworkStatus, NextHopRow, NodeRow, PeerHealth, PeerRow,
     RejectedPathRow, RouteRow, UplinkStatus,
 };
-use tartan_host::{NextHop, Route, Row, Rows};
+use tartan_dataplane::{NextHop, Route, Row, Rows};
 use tartan_model::{Cidr, Endpoint, Family, IfName, NetworkName, Node, NodeId, Path, PodName};
 
 use crate::containers::other_names;

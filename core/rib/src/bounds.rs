@@ -1,6 +1,6 @@
 //! What a source may announce.
 
-use tartan_host::NextHop;
+use tartan_dataplane::NextHop;
 use tartan_model::{Cidr, Family};
 use thiserror::Error;
 

@@ -12,7 +12,7 @@ mod rib;
 use std::fmt;
 use std::net::IpAddr;
 
-use tartan_host::NextHops;
+use tartan_dataplane::NextHops;
 use tartan_model::Cidr;
 
 pub use bounds::{Bounds, Refusal};

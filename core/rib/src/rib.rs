@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use tartan_host::{NextHop, NextHops};
+use tartan_dataplane::{NextHop, NextHops};
 use tartan_model::Cidr;
 
 use crate::{Bounds, Candidate, Refusal, Source, Update};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 
 use proptest::prelude::*;
-use tartan_host::{NextHop, NextHops};
+use tartan_dataplane::{NextHop, NextHops};
 use tartan_model::Cidr;
 use tartan_rib::{Bounds, Candidate, MAX_NEXT_HOPS, Preference, Refusal, Rib, Source, Update};
 

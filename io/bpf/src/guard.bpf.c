@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
 // Guards of routed pods and of the node. The programs make the same checks as the nftables rules of table inet in
-// core/host/src/guards.rs, which gives the reason for each. `tartan_pod` checks packets that a pod sends, the other two
+// core/dataplane/src/guards.rs, which gives the reason for each. `tartan_pod` checks packets that a pod sends, the other two
 // check packets to the node itself.
 
 #include "kernel.h"

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use tartan_host::{ElementValue, Protocol, Reason};
+use tartan_dataplane::{ElementValue, Protocol, Reason};
 use tartan_model::{IfName, Mac};
 
 /// A map that the programs use as a set.

@@ -1,6 +1,6 @@
 //! BPF programs that guard routed pods and the node: loads, fills and attaches them, and finds those of previous agents.
 //!
-//! They make the checks of the nftables rules in table inet (`core/host/src/guards.rs`) at less cost per packet. A classifier
+//! They make the checks of the nftables rules in table inet (`core/dataplane/src/guards.rs`) at less cost per packet. A classifier
 //! on each pod's link checks what the pod sends; programs at netfilter's hook `input` check packets to the node. The
 //! classifiers live as long as their link. Pins in a BPF file system keep the programs at the hook while no agent runs.
 
@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use libbpf_rs::{Link, NetfilterOpts, Object, ObjectBuilder, Program, ProgramMut};
-use tartan_host::ElementValue;
+use tartan_dataplane::ElementValue;
 use thiserror::Error;
 
 pub use crate::maps::Denied;
@@ -222,7 +222,7 @@ fn attach_to_hook(program: &ProgramMut<'_>, family: i32) -> Result<Link, BpfErro
         let options = NetfilterOpts {
             protocol_family: family,
             hooknum: libbpf_rs::NF_INET_LOCAL_IN,
-            priority: tartan_host::PRIORITY + offset,
+            priority: tartan_dataplane::PRIORITY + offset,
             ..NetfilterOpts::default()
         };
         match program.attach_netfilter_with_opts(options) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use libbpf_rs::{ErrorKind, MapCore, MapFlags, MapHandle, Object};
 use nix::time::{ClockId, clock_gettime};
-use tartan_host::{ElementValue, Reason};
+use tartan_dataplane::{ElementValue, Reason};
 use tartan_model::{IfName, Mac};
 
 use crate::keys::{self, CachedSources, Place, Set};

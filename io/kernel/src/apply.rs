@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_route::RouteNetlinkMessage;
-use tartan_host::{Key, Link, LinkKind, PortMac, Row, Step, StepError};
+use tartan_dataplane::{Key, Link, LinkKind, PortMac, Row, Step, StepError};
 use tartan_model::{Family, IfName};
 
 use crate::kernel::Kernel;
@@ -523,7 +523,7 @@ fn module(kind: &LinkKind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use tartan_host::{Sysctl, SysctlKey};
+    use tartan_dataplane::{Sysctl, SysctlKey};
     use tartan_model::{Mac, Mtu};
 
     use super::*;

@@ -10,8 +10,8 @@ use netlink_packet_core::{
 use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
-use tartan_host::Connection;
-use tartan_host::policy::{Epoch, MARK_MASK};
+use tartan_dataplane::Connection;
+use tartan_dataplane::policy::{Epoch, MARK_MASK};
 
 use crate::rtnl::{self, DATAGRAM, Message, Messages, outcome};
 use crate::sockets::TcpSockets;

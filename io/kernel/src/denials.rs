@@ -10,7 +10,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST, NLMSG_ERROR};
 use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
-use tartan_host::Denial;
+use tartan_dataplane::Denial;
 
 use crate::nft::LOG_GROUP;
 use crate::rtnl::{self, DATAGRAM, Messages, outcome};

@@ -10,7 +10,7 @@ use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::sys::socket::{setsockopt, sockopt};
-use tartan_host::{ForeignLink, Key, Notice, Route, Row, Sysctl, SysctlKey};
+use tartan_dataplane::{ForeignLink, Key, Notice, Route, Row, Sysctl, SysctlKey};
 use tartan_model::{Family, IfName};
 
 use crate::marks::PROTOCOL;

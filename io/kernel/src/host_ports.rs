@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_route::RouteNetlinkMessage;
-use tartan_host::{Element, ElementValue, Protocol, Row, Step};
+use tartan_dataplane::{Element, ElementValue, Protocol, Row, Step};
 use tartan_model::Family;
 
 use crate::apply::Answer;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteProtocol, RouteType};
 use tartan_bpf::Pins;
-use tartan_host::policy::Direction;
-use tartan_host::{
+use tartan_dataplane::policy::Direction;
+use tartan_dataplane::{
     Connection, DockerHost, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route, Row, SysctlKey,
 };
 use tartan_model::{Family, IfName, Mac};
@@ -213,7 +213,7 @@ impl Kernel {
         }
     }
 
-    /// Takes a namespace in, so that [`tartan_host::Peer`] can name it. It stays alive until it is released.
+    /// Takes a namespace in, so that [`tartan_dataplane::Peer`] can name it. It stays alive until it is released.
     pub fn adopt(&mut self, netns: OwnedFd) -> NetnsToken {
         let token = NetnsToken(self.next_token);
         self.next_token += 1;

@@ -1,6 +1,6 @@
 //! The kernel driver: rtnetlink, nftables, sysctl files and network namespaces.
 //!
-//! It makes no choices. It takes [`tartan_host::Step`]s, tells what the kernel has as [`tartan_host::Row`]s, and knows
+//! It makes no choices. It takes [`tartan_dataplane::Step`]s, tells what the kernel has as [`tartan_dataplane::Row`]s, and knows
 //! ours from others by their [`Marks`]. It starts no program and needs no async runtime: all sockets block but those
 //! that the kernel tells by.
 
@@ -69,7 +69,7 @@ pub fn trim_heap() {
     sys::trim_memory();
 }
 
-/// Why the kernel could not be talked to or read. What it says to single steps is a [`tartan_host::StepError`].
+/// Why the kernel could not be talked to or read. What it says to single steps is a [`tartan_dataplane::StepError`].
 #[derive(Debug, Error)]
 pub enum KernelError {
     /// No netlink socket.

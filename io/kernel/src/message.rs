@@ -8,7 +8,7 @@ use netlink_packet_route::link::{
     BridgeMulticastRouterType, InfoBridgePort, LinkAttribute, LinkExtentMask, LinkMessage,
 };
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
-use tartan_host::Scope;
+use tartan_dataplane::Scope;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress};
 
 use crate::marks::PROTOCOL;
@@ -49,7 +49,7 @@ pub(crate) fn skip_statistics() -> LinkAttribute {
     LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])
 }
 
-/// What a port of a bridge has if it leads to other nodes, or has not; see [`tartan_host::Link::in_segment`].
+/// What a port of a bridge has if it leads to other nodes, or has not; see [`tartan_dataplane::Link::in_segment`].
 pub(crate) fn tunnel_port(is_tunnel: bool) -> [InfoBridgePort; 4] {
     let router = match is_tunnel {
         true => BridgeMulticastRouterType::Permanent,

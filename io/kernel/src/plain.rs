@@ -7,7 +7,7 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo};
 use netlink_packet_route::route::{RouteAttribute, RouteProtocol, RouteScope, RouteType};
-use tartan_host::Scope;
+use tartan_dataplane::Scope;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu};
 
 use crate::message::{self, link_by_name};

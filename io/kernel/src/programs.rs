@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nix::net::if_::if_nametoindex;
 use tartan_bpf::{BpfError, Denied, Guards, Pins};
-use tartan_host::nftables::TableFamily;
-use tartan_host::{Element, ElementValue, Key, Link, LinkKind, Row, Step, StepError};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Element, ElementValue, Key, Link, LinkKind, Row, Step, StepError};
 use tartan_model::IfName;
 
 use crate::apply::Answer;

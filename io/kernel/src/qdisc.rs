@@ -3,7 +3,7 @@
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage, TcOption};
-use tartan_host::{Key, Notice, Qdisc, Row};
+use tartan_dataplane::{Key, Notice, Qdisc, Row};
 
 use crate::read::Links;
 use crate::rtnl::Message;

@@ -13,7 +13,9 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
-use tartan_host::{Address, Fdb, Flood, ForeignLink, Key, Link, LinkKind, Neighbor, PortMac, Row, Scope};
+use tartan_dataplane::{
+    Address, Fdb, Flood, ForeignLink, Key, Link, LinkKind, Neighbor, PortMac, Row, Scope,
+};
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac};
 
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};

@@ -12,8 +12,8 @@ use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use tartan_bpf::Pins;
-use tartan_host::nftables::TableFamily;
-use tartan_host::{LinkKind, Row, Scope, XfrmRow};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{LinkKind, Row, Scope, XfrmRow};
 use tartan_model::{Family, IfName};
 
 use crate::apply::free_group;

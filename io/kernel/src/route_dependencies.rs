@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
 use std::net::IpAddr;
 
-use tartan_host::Route;
+use tartan_dataplane::Route;
 use tartan_model::{Cidr, Family, IfName};
 
 /// Destination and metric.

@@ -9,7 +9,7 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop, RouteNextHopFlags,
     RouteProtocol, RouteScope, RouteType, RouteVia,
 };
-use tartan_host::{NextHop, NextHops, Route, RouteKind, StepError};
+use tartan_dataplane::{NextHop, NextHops, Route, RouteKind, StepError};
 use tartan_model::{Family, IfName, Mtu};
 
 use crate::marks::PROTOCOL;

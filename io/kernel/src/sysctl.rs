@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
-use tartan_host::{Sysctl, SysctlKey};
+use tartan_dataplane::{Sysctl, SysctlKey};
 use tartan_model::{Family, IfName};
 
 use crate::{NetnsError, Refused, netns};

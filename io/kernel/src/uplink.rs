@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressFlags, AddressMessage, AddressScope};
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
-use tartan_host::{LinkKind, Sysctl, SysctlKey};
+use tartan_dataplane::{LinkKind, Sysctl, SysctlKey};
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, NoUplink, RouterLink, Uplink, UplinkChoice};
 
 use crate::kernel::Kernel;

@@ -16,7 +16,7 @@ use netlink_packet_route::neighbour::{
 };
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage};
-use tartan_host::{Address, Fdb, Flood, Link, LinkKind, Neighbor, PortMac};
+use tartan_dataplane::{Address, Fdb, Flood, Link, LinkKind, Neighbor, PortMac};
 use tartan_model::{Family, IfName, Mac, Mtu, Vni};
 
 use crate::marks::{LOOPBACK, PROTOCOL};

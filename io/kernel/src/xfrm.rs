@@ -14,7 +14,7 @@ use netlink_packet_xfrm::{
     XFRM_MSG_FLUSHPOLICY, XFRM_MSG_FLUSHSA, XFRMNLGRP_POLICY, XFRMNLGRP_SA, XfrmMessage, policy, state,
 };
 use netlink_sys::protocols::NETLINK_XFRM;
-use tartan_host::{EspKey, Notice, Row, Step, StepError, XFRM_REQID, XfrmPolicy, XfrmRow, XfrmState};
+use tartan_dataplane::{EspKey, Notice, Row, Step, StepError, XFRM_REQID, XfrmPolicy, XfrmRow, XfrmState};
 use tartan_model::Family;
 
 use crate::apply::Answer;

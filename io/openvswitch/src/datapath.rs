@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 
 use nix::errno::Errno;
-use tartan_host::DatapathSetup;
+use tartan_dataplane::DatapathSetup;
 use tartan_kernel::{Rtnl, netns};
 use tartan_model::{IfName, Mtu};
 

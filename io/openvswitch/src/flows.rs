@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_host::DatapathSetup;
+use tartan_dataplane::DatapathSetup;
 use tartan_model::{Family, Mac, Vni};
 
 use crate::message::Attributes;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Command;
 
-use tartan_host::DatapathSetup;
+use tartan_dataplane::DatapathSetup;
 use tartan_kernel::netns;
 use tartan_model::Mac;
 use tartan_openvswitch::{Datapath, OvsError};

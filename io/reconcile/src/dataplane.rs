@@ -1,6 +1,6 @@
 //! What the loop needs of a kernel.
 
-use tartan_host::{KernelState, Row, Step, StepError, SysctlKey};
+use tartan_dataplane::{KernelState, Row, Step, StepError, SysctlKey};
 use tartan_kernel::{Kernel, KernelError, KernelEvents};
 
 /// A kernel that can be read, stepped and listened to.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_host::{Key, Keyed, Route, Row, Rows};
+use tartan_dataplane::{Key, Keyed, Route, Row, Rows};
 use tartan_model::IfName;
 
 /// The rows that scopes want, all together. Thousands of peers want tens of thousands, so that nothing is kept here that
@@ -155,7 +155,7 @@ fn place(row: &Row) -> impl Iterator<Item = &IfName> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
 mod tests {
-    use tartan_host::{NextHop, NextHops, RouteKind, Sysctl, SysctlKey};
+    use tartan_dataplane::{NextHop, NextHops, RouteKind, Sysctl, SysctlKey};
 
     use super::*;
 

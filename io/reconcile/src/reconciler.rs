@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Instant;
 
-use tartan_host::policy::PolicyKey;
-use tartan_host::{
+use tartan_dataplane::policy::PolicyKey;
+use tartan_dataplane::{
     KernelState, Key, LinkKind, NetnsRole, Notice, Row, Rows, Step, SysctlKey, diff, diff_keys, guard,
 };
 use tartan_kernel::KernelError;
@@ -17,7 +17,7 @@ use crate::desired::DesiredState;
 use crate::limiter::ResyncLimiter;
 
 /// Rounds of compare and step before what is left is called unsettled. Two are enough for any host (a law of
-/// `tartan-host`); the third is for a kernel that changes meanwhile.
+/// `tartan-dataplane`); the third is for a kernel that changes meanwhile.
 const ROUNDS: usize = 3;
 
 /// Whether what removed pods leave behind goes now. The removal of a link waits for the kernel's RCU grace period, about 20 ms;

@@ -11,8 +11,10 @@ use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
 
-use tartan_host::policy::{Direction, Epoch, Judge, Judgement, PeerSet, PeerSetEntry, PeerSetId, PolicyRow};
-use tartan_host::{
+use tartan_dataplane::policy::{
+    Direction, Epoch, Judge, Judgement, PeerSet, PeerSetEntry, PeerSetId, PolicyRow,
+};
+use tartan_dataplane::{
     Address, ForeignLink, KernelState, Key, Link, LinkKind, Neighbor, NetnsRole, NetnsToken, NextHop,
     NextHops, Notice, Peer, Route, RouteKind, Row, Rows, Scope, Step, StepError, Sysctl, SysctlKey,
 };

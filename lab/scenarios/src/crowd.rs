@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_kernel::{Kernel, Marks, netns};
 use tartan_store::Sqlite;
 

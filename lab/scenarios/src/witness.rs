@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tartan_host::{KernelState, LinkKind, Row, Rows, SysctlKey};
+use tartan_dataplane::{KernelState, LinkKind, Row, Rows, SysctlKey};
 use tartan_kernel::{Kernel, Marks, netns};
 
 use crate::Lab;

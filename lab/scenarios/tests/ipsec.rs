@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use tartan_host::nftables::TableFamily;
-use tartan_host::{
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{
     Address, Element, ElementValue, EspDirection, EspKey, EspPeer, Fdb, Link, LinkKind, Neighbor, NetnsRole,
     Parts, Protocol, Route, RouteKind, Row, Rows, Ruleset, Scope,
 };

@@ -170,7 +170,7 @@ mod tests {
             "core/decide -> core/ipam",
             "core/decide -> core/fabric -> core/model",
             "core/model ~> tempfile -> rustix",
-            "io/kernel -> core/host -> core/model",
+            "io/kernel -> core/dataplane -> core/model",
             "io/kernel -> nix",
             "apps/tartand -> core/decide",
             "apps/tartand -> io/kernel",
@@ -261,12 +261,12 @@ mod tests {
     fn domains_that_depend_on_each_other_are_reported() {
         let reported = reported(
             domains_do_not_depend_on_each_other,
-            &["core/ipam -> core/host -> core/fabric", "core/bgp ~> core/mesh"],
+            &["core/ipam -> core/dataplane -> core/fabric", "core/bgp ~> core/mesh"],
         );
         assert_eq!(
             reported,
             [
-                "core/ipam/Cargo.toml: reaches tartan-ipam -> tartan-host -> tartan-fabric",
+                "core/ipam/Cargo.toml: reaches tartan-ipam -> tartan-dataplane -> tartan-fabric",
                 "core/bgp/Cargo.toml: reaches tartan-bgp -> tartan-mesh"
             ]
         );

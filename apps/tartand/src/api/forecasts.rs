@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use tartan_api::object::Object;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{EndingConnection, GraphEdge, LintRow, Plan};
+use tartan_dataplane::Connection;
 use tartan_decide::{Forecast, World};
-use tartan_host::Connection;
 use tartan_kernel::trim_heap;
 
 use crate::api::SocketApi;

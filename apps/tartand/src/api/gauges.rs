@@ -5,8 +5,8 @@ use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use tartan_dataplane::Reason;
 use tartan_decide::PoolBlocks;
-use tartan_host::Reason;
 use tartan_model::{Family, IfName};
 use tartan_probe::{Counters, Health};
 

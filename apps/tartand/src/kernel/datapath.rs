@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tartan_host::{DatapathSetup, ForeignLink};
+use tartan_dataplane::{DatapathSetup, ForeignLink};
 use tartan_model::IfName;
 use tartan_openvswitch::{Datapath, OvsError};
 use tracing::{info, warn};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use tartan_dataplane::obstacles;
 use tartan_decide::World;
-use tartan_host::obstacles;
 use tartan_kernel::KernelError;
 use tartan_model::Cidr;
 

@@ -12,9 +12,9 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::Guards;
+use tartan_dataplane::policy::Direction;
+use tartan_dataplane::{Connection, KernelState, Key, LinkKind, Neighbor, NetnsRole, Row, Rows, Step};
 use tartan_decide::{Choice, Decision, PeerChoice, Scope, World, lower};
-use tartan_host::policy::Direction;
-use tartan_host::{Connection, KernelState, Key, LinkKind, Neighbor, NetnsRole, Row, Rows, Step};
 use tartan_kernel::{Denied, KernelError};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NodeId};
 use tartan_reconcile::{Counters, OutOfSync, Reconciler, Sweep};
@@ -46,7 +46,7 @@ pub struct KernelSync<K> {
     view: KernelView,
     uplink: UplinkConfig,
     /// Pods' namespaces that links are being made into.
-    adopted: BTreeMap<AttachmentKey, tartan_host::NetnsToken>,
+    adopted: BTreeMap<AttachmentKey, tartan_dataplane::NetnsToken>,
     /// Leftover links go with the next reconciliation.
     sweep_requested: bool,
     /// Whether the kernel was read whole at the last sweep, if that was not asked yet.

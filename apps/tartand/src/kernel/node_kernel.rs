@@ -9,8 +9,8 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
 
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
-use tartan_host::policy::Direction;
-use tartan_host::{Connection, ForeignChain, NetnsToken};
+use tartan_dataplane::policy::Direction;
+use tartan_dataplane::{Connection, ForeignChain, NetnsToken};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
     DenialLog, Denied, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection, Used,

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tartan_dataplane::{Route, Row};
 use tartan_decide::{Scope, World, is_retried, lower};
-use tartan_host::{Route, Row};
 use tartan_kernel::RouteMatch;
 use tartan_model::{Cidr, Family, NodeId, NodeName};
 

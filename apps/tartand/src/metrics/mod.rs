@@ -17,8 +17,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use tartan_api::VERSION;
-use tartan_host::TABLES;
-use tartan_host::policy::Direction;
+use tartan_dataplane::TABLES;
+use tartan_dataplane::policy::Direction;
 
 pub(crate) use authorizer::AuthorizerMetrics;
 pub(crate) use bgp::{BgpMetrics, StateLabels};
@@ -207,7 +207,7 @@ impl Metrics {
         for table in TABLES {
             drop(self.repairs.get_or_create(&TableLabels { table }));
         }
-        for reason in tartan_host::Reason::ALL {
+        for reason in tartan_dataplane::Reason::ALL {
             drop(self.denied.get_or_create(&ReasonLabels { reason: reason.to_string() }));
         }
         for direction in [Some(Direction::Ingress), Some(Direction::Egress), None].map(direction_word) {

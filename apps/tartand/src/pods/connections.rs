@@ -3,7 +3,7 @@
 
 use std::os::fd::AsFd;
 
-use tartan_host::policy::PolicyKey;
+use tartan_dataplane::policy::PolicyKey;
 use tracing::{info, warn};
 
 use crate::kernel::{KernelSync, NodeKernel};

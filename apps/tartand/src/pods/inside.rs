@@ -4,8 +4,8 @@ use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
 use tartan_api::rpc::{Failure, FailureCode};
+use tartan_dataplane::NetnsRole;
 use tartan_decide::{EndpointChoice, inside};
-use tartan_host::NetnsRole;
 use tartan_model::{IfName, PodName};
 use tartan_reconcile::{Dataplane, Reconciler, Sweep};
 

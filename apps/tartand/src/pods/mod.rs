@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 
 use tartan_api::cni::Add;
 use tartan_api::rpc::FailureCode;
+use tartan_dataplane::Row;
 use tartan_decide::{Choice, Decision, Scope, Update};
 use tartan_fault::{Point, reach};
-use tartan_host::Row;
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{AttachmentKey, IfName, PodName};
 

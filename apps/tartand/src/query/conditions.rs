@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_api::verb::{BgpPeerRow, ConditionRow};
+use tartan_dataplane::{Row, StepError};
 use tartan_decide::{Condition, Phase, Scope};
 use tartan_handshake::Failure;
-use tartan_host::{Row, StepError};
 use tartan_model::{Attachment, Endpoint, IfName, NetworkName, Node, NodeId, Path, PodName};
 use tartan_probe::Health;
 use tartan_reconcile::OutOfSync;

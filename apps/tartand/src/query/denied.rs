@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::DeniedRow;
-use tartan_host::Reason;
+use tartan_dataplane::Reason;
 use tartan_model::IfName;
 
 use crate::query::View;

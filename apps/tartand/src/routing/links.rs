@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use tartan_bgp::{LearnedRoute, SpeakerConfig};
+use tartan_dataplane::{NextHop, NextHops};
 use tartan_decide::World;
-use tartan_host::{NextHop, NextHops};
 use tartan_io_bgp::{PORT, Report, Server, ServerError};
 use tartan_model::{Cidr, IfName, InterfaceAddress};
 use tartan_rib::{Candidate, Preference, Source, Update};

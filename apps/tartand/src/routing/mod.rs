@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tartan_api::verb::{BgpPeerRow, RouteRow};
+use tartan_dataplane::{Route, Row};
 use tartan_decide::{RouteFacts, Scope, World, is_learned, report_route};
-use tartan_host::{Route, Row};
 use tartan_model::{Cidr, NodeId};
 use tartan_rib::{BestRoute, Refusal, Rib, Source, Update};
 use tracing::{debug, warn};

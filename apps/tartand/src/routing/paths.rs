@@ -7,8 +7,8 @@ use std::sync::mpsc::Receiver;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::BgpRouteRow;
 use tartan_bgp::{PathReport, Rejection};
+use tartan_dataplane::NextHop;
 use tartan_decide::{BgpPeer, RouteFacts};
-use tartan_host::NextHop;
 use tartan_model::{Cidr, IfName, NodeName};
 
 use crate::reply::failure;

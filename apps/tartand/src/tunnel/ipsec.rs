@@ -5,8 +5,8 @@ use std::mem;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tartan_dataplane::{EspDirection, EspKey, EspPeer, Row, Rows};
 use tartan_handshake::{Agreement, DirectionKeys, Protection};
-use tartan_host::{EspDirection, EspKey, EspPeer, Row, Rows};
 
 /// IPsec with one peer.
 #[derive(Debug)]

@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_api::network::Encryption;
+use tartan_dataplane::{Row, Rows};
 use tartan_decide::{PathState, Scope, Seal, SleeveSetup, Update, World};
 use tartan_handshake::Failure;
-use tartan_host::{Row, Rows};
 use tartan_model::{Cipher, IfName, NodeId, Path};
 
 pub use backend::{

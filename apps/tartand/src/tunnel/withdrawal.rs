@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tartan_dataplane::LINGER;
 use tartan_handshake::{Moment, PasswordKeys};
-use tartan_host::LINGER;
 
 /// How long peers have to agree on new keys before the old ones end.
 const GRACE: Duration = Duration::from_secs(5);

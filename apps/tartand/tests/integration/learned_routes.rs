@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Answer, Failure, Request};
 use tartan_api::verb::{Action, Left, RouteRow};
-use tartan_host::{NextHop, Row};
+use tartan_dataplane::{NextHop, Row};
 use tartan_kernel::{Kernel, Marks, Rtnl, netns};
 use tartan_model::{IfName, UplinkChoice};
 use tartan_rib::{Bounds, Candidate, Preference, Source, Update};

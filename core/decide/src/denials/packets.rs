@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tartan_host::Denial;
+use tartan_dataplane::Denial;
 use tartan_model::Direction;
 use tartan_policy::explain::{Flow, USUAL_CLIENT_PORT};
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tartan_host::policy::Direction;
+use tartan_dataplane::policy::Direction;
 use tartan_model::{Name, NodeId, Verdict};
 use tartan_policy::explain::{Explanation, Flow};
 

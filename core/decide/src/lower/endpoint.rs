@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_host::Scope as AddressScope;
-use tartan_host::nftables::TableFamily;
-use tartan_host::{
+use tartan_dataplane::Scope as AddressScope;
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{
     Address, ElementValue, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows, Sysctl,
     SysctlKey, receiver_tag,
 };

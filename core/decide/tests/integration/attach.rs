@@ -8,11 +8,11 @@ use tartan_api::kubernetes::{NamedPort, PodObject};
 use tartan_api::network::Network;
 use tartan_api::object::{Object, parse};
 use tartan_api::prev::ListedRoute;
+use tartan_dataplane::{Key, Route, RouteKind, Row, Rows};
 use tartan_decide::{
     Attach, Choice, Condition, Effects, EndpointChoice, Record, Refused, Scope, Sides, Update, World, added,
     differences, inside, lower,
 };
-use tartan_host::{Key, Route, RouteKind, Row, Rows};
 use tartan_ipam::MAX_RELEASED;
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Family, HostPort, Mac, Mtu, NetnsPlace, NodeId, Path, Port,

@@ -8,11 +8,11 @@ use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::explain::{Explain, Explanation, ProtocolNumber, Verdict};
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
+use tartan_dataplane::{Element, ElementValue, Link, Row};
 use tartan_decide::{
     Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, Scope, Update, Ways, World,
     added, inside, lower,
 };
-use tartan_host::{Element, ElementValue, Link, Row};
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
     NetworkName, NodeId, Port, Protocol, Runtime, Uplink,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::DeniedRow;
+use tartan_dataplane::Denial;
+use tartan_dataplane::policy::Direction;
 use tartan_decide::{Attach, Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE, Update, World};
-use tartan_host::Denial;
-use tartan_host::policy::Direction;
 use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, Uplink};
 
 const WEB: &str = "10.244.1.10";

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::{EndingConnection, PartyGroup};
+use tartan_dataplane::Connection;
 use tartan_decide::{Forecast, Update, World};
-use tartan_host::Connection;
 use tartan_model::RouterLink;
 
 use crate::facts::{THIS, attach, block, id, name, networks, node, uplink, world};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use tartan_api::explain::{Explain, Explanation, ProtocolNumber, Verdict};
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
+use tartan_dataplane::Row;
+use tartan_dataplane::policy::{Direction, Open, PolicyRow, Stage};
 use tartan_decide::{Choice, Scope, Update, Ways, World, lower};
-use tartan_host::Row;
-use tartan_host::policy::{Direction, Open, PolicyRow, Stage};
 use tartan_model::{Family, IfName, NetworkName, NodeId};
 
 use crate::facts::{THIS, block, id, name, networks, node, uplink, world};

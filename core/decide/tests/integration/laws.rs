@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 use tartan_api::network::Network;
+use tartan_dataplane::{Element, ElementValue, Key, Route, RouteKind, Row};
 use tartan_decide::{Attached, Choice, Decision, PathState, Phase, Record, Scope, Update, World, lower};
-use tartan_host::{Element, ElementValue, Key, Route, RouteKind, Row};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NetworkName};
 
 use crate::facts::*;

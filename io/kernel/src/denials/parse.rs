@@ -1,8 +1,8 @@
 //! A message of the packet log, as what was refused. The packet may be anything that a pod or a stranger sends.
 
 use etherparse::LaxIpSlice;
-use tartan_host::Denial;
-use tartan_host::policy::Direction;
+use tartan_dataplane::Denial;
+use tartan_dataplane::policy::Direction;
 
 use crate::nft::{LOG_GROUP, log_prefix};
 use crate::wire::{self, find};

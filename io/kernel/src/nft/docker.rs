@@ -1,10 +1,10 @@
 //! Keeps Tartan's rule in Docker's chain for the rules of users.
 //!
 //! Docker drops forwarded packets unless its table accepts them, and no other table can overrule that. The rule accepts packets
-//! with the mark [`tartan_host::PASSING`]. It is encoded as `iptables-nft` does it, so that `iptables -S` can list it.
+//! with the mark [`tartan_dataplane::PASSING`]. It is encoded as `iptables-nft` does it, so that `iptables -S` can list it.
 
 use netlink_packet_core::NLM_F_CREATE;
-use tartan_host::PASSING;
+use tartan_dataplane::PASSING;
 use tartan_model::Family;
 
 use super::encode::{counter, expression, verdict};

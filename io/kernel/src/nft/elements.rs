@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use netlink_packet_core::NLM_F_CREATE;
-use tartan_host::nftables::TableFamily;
-use tartan_host::{Element, ElementValue, Protocol, TABLE};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Element, ElementValue, Protocol, TABLE};
 use tartan_model::{Cidr, Family, IfName, Mac, Vni};
 
 use super::kind;

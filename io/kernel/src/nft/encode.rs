@@ -1,7 +1,7 @@
 //! From tables, sets, chains and rules to the kernel's messages.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
-use tartan_host::nftables::{
+use tartan_dataplane::nftables::{
     BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement, Table, TableFamily,
 };
 use tartan_model::Family;

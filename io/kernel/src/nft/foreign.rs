@@ -1,10 +1,10 @@
-//! Other people's chains for what is forwarded, read as far as [`tartan_host::obstacles`] understands them.
+//! Other people's chains for what is forwarded, read as far as [`tartan_dataplane::obstacles`] understands them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use tartan_host::policy;
-use tartan_host::{ForeignChain, ForeignRule, TABLE, Test, Verdict};
+use tartan_dataplane::policy;
+use tartan_dataplane::{ForeignChain, ForeignRule, TABLE, Test, Verdict};
 use tartan_model::{Cidr, Family};
 
 use super::socket::Nftables;

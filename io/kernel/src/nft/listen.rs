@@ -4,8 +4,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
-use tartan_host::nftables::TableFamily;
-use tartan_host::{Notice, Row};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Notice, Row};
 
 use super::{docker, elements, kind, policy, socket};
 use crate::KernelError;

@@ -13,8 +13,8 @@ mod write;
 
 use std::collections::BTreeSet;
 
-use tartan_host::policy::{Direction, Epoch, Judge, PolicyRow, TABLE};
-use tartan_host::{Connection, Notice, Step, StepError};
+use tartan_dataplane::policy::{Direction, Epoch, Judge, PolicyRow, TABLE};
+use tartan_dataplane::{Connection, Notice, Step, StepError};
 
 use super::ruleset::{OWNED, about_table, garbled, is_about_the_tables};
 use super::socket::Nftables;

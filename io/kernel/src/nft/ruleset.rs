@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use tartan_host::nftables::{Holds, Table, TableFamily};
-use tartan_host::{
+use tartan_dataplane::nftables::{Holds, Table, TableFamily};
+use tartan_dataplane::{
     DockerHost, Element, ForeignChain, Parts, Row, Step, StepError, TABLE, parts_of, reasons, refuses_plain,
     ruleset,
 };
@@ -140,7 +140,7 @@ impl Ruleset {
             && self.due_drops()?.is_empty();
         let (parts, refuses_plain) =
             if intact { (self.parts, self.refuses_plain) } else { self.found_parts()? };
-        let ruleset = Row::Ruleset(tartan_host::Ruleset { intact, parts: Some(parts), refuses_plain });
+        let ruleset = Row::Ruleset(tartan_dataplane::Ruleset { intact, parts: Some(parts), refuses_plain });
         let elements = self.elements()?.into_iter().map(Row::Element);
         Ok([ruleset].into_iter().chain(elements).collect())
     }
@@ -225,7 +225,7 @@ impl Ruleset {
     }
 
     /// What is not said to be needed or not stays as it is.
-    fn choose(&mut self, wanted: &tartan_host::Ruleset) -> Result<(), KernelError> {
+    fn choose(&mut self, wanted: &tartan_dataplane::Ruleset) -> Result<(), KernelError> {
         let (parts, refuses_plain) = match wanted.parts {
             Some(parts) => (parts, false),
             None => self.found_parts()?,
@@ -451,7 +451,7 @@ fn writes_ruleset(step: &Step) -> bool {
     written_ruleset(step).is_some()
 }
 
-fn written_ruleset(step: &Step) -> Option<&tartan_host::Ruleset> {
+fn written_ruleset(step: &Step) -> Option<&tartan_dataplane::Ruleset> {
     match step {
         Step::Create { row: Row::Ruleset(row) } | Step::Change { to: Row::Ruleset(row), .. } => Some(row),
         _ => None,

@@ -6,7 +6,7 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST,
 use netlink_sys::Socket;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
-use tartan_host::nftables::TableFamily;
+use tartan_dataplane::nftables::TableFamily;
 
 use super::kind;
 use crate::rtnl::{self, DATAGRAM, Message, Messages, outcome};

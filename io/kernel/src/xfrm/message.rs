@@ -9,7 +9,7 @@ use netlink_packet_xfrm::{
     XFRM_STATE_ESN, XFRM_USER_POLICY_ID_LEN, XFRM_USER_POLICY_INFO_LEN, XFRMA_IF_ID, XFRMA_MARK,
     XFRMA_POLICY, XFRMA_TMPL, XfrmAttrs, XfrmMessage, policy, state,
 };
-use tartan_host::{EspKey, Key, Notice, Row, XFRM_REQID, XfrmKey, XfrmPolicy, XfrmRow, XfrmState};
+use tartan_dataplane::{EspKey, Key, Notice, Row, XFRM_REQID, XfrmKey, XfrmPolicy, XfrmRow, XfrmState};
 
 use crate::Message;
 use crate::wire;

@@ -6,7 +6,7 @@ use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use tartan_host::{Link, NetnsToken, Route, Row, Scope, Step, StepError, Sysctl, SysctlKey};
+use tartan_dataplane::{Link, NetnsToken, Route, Row, Scope, Step, StepError, Sysctl, SysctlKey};
 use tartan_kernel::{Request, Rtnl};
 use tartan_model::{Family, IfName};
 

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use tartan_host::{
+use tartan_dataplane::{
     Address, Fdb, Flood, KernelState, Link, LinkKind, Neighbor, NetnsToken, Peer, PortMac, Qdisc, Route,
     RouteKind, Row, Scope, Step,
 };

@@ -6,7 +6,7 @@ use std::thread;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use tartan_host::{Row, StepError, Sysctl, SysctlKey};
+use tartan_dataplane::{Row, StepError, Sysctl, SysctlKey};
 
 use crate::common::*;
 

@@ -1,6 +1,6 @@
 //! Beside Docker, whose table drops what is forwarded: our rule in it, as the real iptables reads it.
 
-use tartan_host::{Parts, Row, Ruleset, obstacles};
+use tartan_dataplane::{Parts, Row, Ruleset, obstacles};
 use tartan_kernel::{Kernel, Pins, Remains, netns};
 
 use crate::common::*;

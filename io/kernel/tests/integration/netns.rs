@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_kernel::{Kernel, NetnsError, netns};
 
 use crate::common::*;

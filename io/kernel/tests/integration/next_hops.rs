@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU8;
 
-use tartan_host::{KernelState, NextHop, NextHops, Route, RouteKind, Row, Scope, Step};
+use tartan_dataplane::{KernelState, NextHop, NextHops, Route, RouteKind, Row, Scope, Step};
 use tartan_kernel::{Kernel, Rtnl};
 
 use crate::common::*;
@@ -97,7 +97,7 @@ fn a_kernel_made_of_data_loses_the_same_next_hops() {
             let mut model = heard.clone();
             for link in gone {
                 let from = Row::Link(bridge(link));
-                let down = Row::Link(tartan_host::Link { up: false, ..bridge(link) });
+                let down = Row::Link(tartan_dataplane::Link { up: false, ..bridge(link) });
                 let step = if is_removed { remove(from) } else { change(&from, &down) };
                 model.act(&step).unwrap();
                 done(&mut kernel, &[step]);

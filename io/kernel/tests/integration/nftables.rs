@@ -1,7 +1,7 @@
 //! Our nftables in a real kernel.
 
-use tartan_host::nftables::TableFamily;
-use tartan_host::{Element, ElementValue, KernelState, Key, Parts, Protocol, Row, Ruleset, Step, diff};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Element, ElementValue, KernelState, Key, Parts, Protocol, Row, Ruleset, Step, diff};
 use tartan_kernel::Kernel;
 use tartan_model::{Cidr, Mac};
 
@@ -227,7 +227,7 @@ fn the_ruleset_is_written_read_followed_and_owned() {
     assert_eq!(filter_rows(&host), []);
     // An element without its set is refused, and nothing else.
     let answers = kernel.apply(&create(&elements()[..1]));
-    assert_eq!(answers, [Err(tartan_host::StepError::NoRuleset)]);
+    assert_eq!(answers, [Err(tartan_dataplane::StepError::NoRuleset)]);
     let all: Vec<Row> = [vec![ruleset()], elements()].concat();
     let answers = kernel.apply(&create(&all));
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");

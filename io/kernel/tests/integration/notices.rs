@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tartan_host::{Key, Link, Notice, Route, Row, Scope, Sysctl, SysctlKey};
+use tartan_dataplane::{Key, Link, Notice, Route, Row, Scope, Sysctl, SysctlKey};
 use tartan_kernel::{Kernel, KernelEvents, netns};
 
 use crate::common::*;
 
 /// All steps of a node and one pod.
-fn steps(token: tartan_host::NetnsToken) -> Vec<Row> {
+fn steps(token: tartan_dataplane::NetnsToken) -> Vec<Row> {
     vec![
         Row::Link(vxlan("tartan.1", 1, "192.0.2.1")),
         Row::Link(veth("tt0123456789ab", token, "eth0")),

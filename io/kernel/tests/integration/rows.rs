@@ -2,7 +2,7 @@
 
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use tartan_host::{KernelState, Link, Route, Row, Scope, Step, StepError, Sysctl, SysctlKey};
+use tartan_dataplane::{KernelState, Link, Route, Row, Scope, Step, StepError, Sysctl, SysctlKey};
 use tartan_kernel::{Kernel, Marks, Request, Rtnl, netns};
 use tartan_model::{InterfaceAddress, NoUplink, UplinkChoice};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use tartan_host::{Link, NetnsToken, Notice, Row, Scope};
+use tartan_dataplane::{Link, NetnsToken, Notice, Row, Scope};
 use tartan_kernel::{Kernel, Rtnl};
 
 use crate::common::*;
@@ -21,7 +21,7 @@ fn pods(kernel: &mut Kernel, count: usize) -> (Vec<Scratch>, Vec<Link>) {
     (scratches, links)
 }
 
-fn removal(number: usize) -> tartan_host::Step {
+fn removal(number: usize) -> tartan_dataplane::Step {
     remove(Row::Link(Link { peer: None, ..veth(&name(number), NetnsToken(0), "eth0") }))
 }
 

@@ -149,7 +149,7 @@ fn only_the_address_that_is_named() {
 fn never_a_link_of_ours() {
     let mut network = network();
     let mut kernel = network.node.kernel();
-    done(&mut kernel, &[create(tartan_host::Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
+    done(&mut kernel, &[create(tartan_dataplane::Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
     default_route(&mut network.rtnl, AddressFamily::Inet, "tartan.1", 1, RouteProtocol::Static);
     assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), None);
     assert_eq!(chosen(&network, &UplinkChoice::Named(ifname("tartan.1"))), None);

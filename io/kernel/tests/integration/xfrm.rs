@@ -3,8 +3,8 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use tartan_host::nftables::TableFamily;
-use tartan_host::{
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{
     Element, ElementValue, EspKey, Parts, Protocol, Reason, Row, Ruleset, StepError, XfrmPolicy, XfrmRow,
     XfrmState,
 };

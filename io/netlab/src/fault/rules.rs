@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 
 use anyhow::{Context, Result};
-use tartan_host::nftables::{Base, BaseKind, Chain, Field, Hook, Rule, Statement, Table, TableFamily};
+use tartan_dataplane::nftables::{Base, BaseKind, Chain, Field, Hook, Rule, Statement, Table, TableFamily};
 use tartan_kernel::{Batch, KernelError, Nftables, Rtnl, netns};
 use tartan_model::IfName;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_kernel::netns;
 use tartan_scenarios::{Container, Lab, Witness};
 

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage, route::RouteHeader, route::RouteMessage};
-use tartan_host::{KernelState, Link, Row, Step};
+use tartan_dataplane::{KernelState, Link, Row, Step};
 use tartan_kernel::{Kernel, Marks, Request, Rtnl, netns};
 use tartan_model::{Cidr, IfName, Mtu};
 use tartan_scenarios::{Lab, Probe, State, Witness, wait_until};

@@ -1,6 +1,6 @@
 //! The damages. Each is something that people, or other programs, do to a node; afterwards all has to be as before.
 
-use tartan_host::{Fdb, LinkKind, Neighbor, Route, RouteKind, Row};
+use tartan_dataplane::{Fdb, LinkKind, Neighbor, Route, RouteKind, Row};
 use tartan_model::Mac;
 
 use crate::scene::{Pair, Scene, another_mtu};

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use serde_json::{Value, json};
-use tartan_host::Row;
-use tartan_host::policy::PolicyRow;
+use tartan_dataplane::Row;
+use tartan_dataplane::policy::PolicyRow;
 use tartan_model::PolicyObjectKind;
 use tartan_scenarios::figures;
 

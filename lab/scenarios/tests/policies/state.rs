@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tartan_host::Row;
-use tartan_host::policy::PolicyRow;
+use tartan_dataplane::Row;
+use tartan_dataplane::policy::PolicyRow;
 use tartan_kernel::{Kernel, Marks, netns};
 use tartan_scenarios::{CROWD_POOLS, Container, Lab, figures, holds_within, pod_of_peer, policies};
 

@@ -24,7 +24,7 @@ use rows::{Dice, FOREIGN, name};
 use scratch::{Node, difference, follow};
 use std::time::Instant;
 
-use tartan_host::*;
+use tartan_dataplane::*;
 use tartan_kernel::Kernel;
 use tartan_model::{IfName, Mtu};
 use tartan_reconcile::{Reconciler, Sweep};

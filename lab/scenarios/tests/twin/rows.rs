@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::num::NonZeroU8;
 
-use tartan_host::nftables::TableFamily;
-use tartan_host::*;
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::*;
 use tartan_model::{Cidr, IfName, Mac, Mtu};
 
 /// A bridge that is not ours.

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use tartan_host::{KernelState, NetnsToken, Row, Rows};
+use tartan_dataplane::{KernelState, NetnsToken, Row, Rows};
 use tartan_kernel::{Kernel, Marks, Rtnl, netns};
 
 use crate::rows::{self, name};

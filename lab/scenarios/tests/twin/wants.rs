@@ -1,6 +1,6 @@
 //! Random wants that a kernel can have: what `Host::act` takes when it is built from the ground up.
 
-use tartan_host::*;
+use tartan_dataplane::*;
 use tartan_model::Mtu;
 
 use crate::rows::{self, Dice};

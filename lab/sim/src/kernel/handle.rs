@@ -11,8 +11,8 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::rc::Rc;
 
-use tartan_host::policy::Direction;
-use tartan_host::{
+use tartan_dataplane::policy::Direction;
+use tartan_dataplane::{
     Connection, ForeignChain, ForeignLink, KernelState, Key, NetnsToken, Notice, Row, Step, StepError,
     SysctlKey,
 };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
 
-use tartan_host::{ForeignLink, KernelState, Key, Link, LinkKind, Row, Step, StepError};
+use tartan_dataplane::{ForeignLink, KernelState, Key, Link, LinkKind, Row, Step, StepError};
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{IfName, NoUplink, Uplink};
 

@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use tartan_host::{Key, Link, Row, Rows};
+use tartan_dataplane::{Key, Link, Row, Rows};
 use tartan_kernel::netns;
 use tartan_model::{IfName, InterfaceAddress, Mtu, NoUplink, Uplink};
 
@@ -164,7 +164,7 @@ impl FakeNode {
         }
     }
 
-    /// Refuses all steps on a table ([`tartan_host::TABLES`]) in the node's own network namespace.
+    /// Refuses all steps on a table ([`tartan_dataplane::TABLES`]) in the node's own network namespace.
     pub fn refuse(&self, table: &'static str) {
         self.machine.borrow_mut().refused.insert((Place::Node, table));
     }

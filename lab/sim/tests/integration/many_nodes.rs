@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_api::rpc::Leave;
-use tartan_host::{Row, Rows};
+use tartan_dataplane::{Row, Rows};
 use tartan_model::Cidr;
 use tartan_sim::{Simulation, TestAgent, Traffic};
 use tartan_store::EntryKey;

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use tartan_api::cni::Add;
+use tartan_dataplane::Row;
+use tartan_dataplane::policy::PolicyRow;
 use tartan_decide::{ProxyAnswer, ProxyQuestion, Touched};
-use tartan_host::Row;
-use tartan_host::policy::PolicyRow;
 use tartan_model::AttachmentKey;
 use tartan_sim::{MemoryCluster, TestAgent};
 

@@ -1,7 +1,7 @@
 //! DEL, GC and CHECK.
 
 use tartan_api::rpc::FailureCode;
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_model::Cidr;
 use tartan_sim::TestAgent;
 

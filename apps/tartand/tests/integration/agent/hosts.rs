@@ -1,6 +1,6 @@
 //! A policy about links of nodes gets its rows on the nodes that it is about, and lets them go again.
 
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_model::PolicyObjectKind;
 use tartan_sim::{MemoryCluster, TestAgent};
 use tartan_store::ObjectKey;

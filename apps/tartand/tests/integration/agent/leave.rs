@@ -1,7 +1,7 @@
 //! Leaving the cluster.
 
 use tartan_api::rpc::{FailureCode, Leave};
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_store::EntryKey;
 use tartand::cluster::Exit;
 

@@ -13,8 +13,8 @@ mod repair;
 mod restart;
 mod tunnel;
 
-use tartan_host::policy::PolicyRow;
-use tartan_host::{Key, Row, Rows};
+use tartan_dataplane::policy::PolicyRow;
+use tartan_dataplane::{Key, Row, Rows};
 use tartan_model::{Cidr, Family, InterfaceAddress};
 use tartan_sim::{MemoryCluster, TestAgent};
 

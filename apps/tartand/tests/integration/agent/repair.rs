@@ -1,7 +1,7 @@
 //! Changes of the kernel that the agent did not make.
 
 use tartan_api::rpc::FailureCode;
-use tartan_host::Row;
+use tartan_dataplane::Row;
 use tartan_model::{Cidr, Mtu};
 use tartan_sim::MemoryCluster;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
-use tartan_host::nftables::TableFamily;
-use tartan_host::policy::TABLE;
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::policy::TABLE;
 
 use super::super::kind;
 use super::super::socket::Batch;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tartan_host::policy::{
+use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judged, Judgement,
     MARK_SHIFT, Open, Own, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage,
 };

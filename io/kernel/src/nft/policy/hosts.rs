@@ -6,8 +6,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use tartan_host::nftables::{Field, Statement};
-use tartan_host::policy::{Direction, HostJudged, Stage};
+use tartan_dataplane::nftables::{Field, Statement};
+use tartan_dataplane::policy::{Direction, HostJudged, Stage};
 use tartan_model::{Family, IfName};
 
 use super::super::encode::{LOCAL, NOT_EQUAL, compare, expressions, load, source_type};
@@ -51,7 +51,7 @@ pub(super) const fn entry(stage: Stage) -> &'static str {
     }
 }
 
-/// The bit of the packet mark that a first packet has once it may pass, by the address that was called. [`tartan_host::PASSING`] is
+/// The bit of the packet mark that a first packet has once it may pass, by the address that was called. [`tartan_dataplane::PASSING`] is
 /// another one: packets that are forwarded may have both.
 const MAY_PASS: u32 = 0x0400_0000;
 /// The loopback interface, as long as names of interfaces are.

@@ -1,7 +1,7 @@
 //! The sets and chains of identities, of the other ends that they lead to, and of the addresses that these ask for.
 
-use tartan_host::nftables::{Field, Statement};
-use tartan_host::policy::{
+use tartan_dataplane::nftables::{Field, Statement};
+use tartan_dataplane::policy::{
     AddressSetId, Direction, Identity, IdentityId, Judgement, PeerSet, PeerSetId, PeerTier, PortClass, Stage,
 };
 use tartan_model::Family;

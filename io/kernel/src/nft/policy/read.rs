@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_host::nftables::TableFamily;
-use tartan_host::policy::{
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judgement, Own, PeerSet,
     PeerSetId, PeerTier, PolicyRow, Stage,
 };

@@ -7,9 +7,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use tartan_host::STRAY;
-use tartan_host::nftables::{Field, Statement};
-use tartan_host::policy::{Direction, Epoch, Judgement, MARK_MASK, Stage};
+use tartan_dataplane::STRAY;
+use tartan_dataplane::nftables::{Field, Statement};
+use tartan_dataplane::policy::{Direction, Epoch, Judgement, MARK_MASK, Stage};
 use tartan_model::Family;
 
 use super::super::encode::{

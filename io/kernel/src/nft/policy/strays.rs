@@ -1,14 +1,14 @@
 //! Rules for packets that reach a pod without being addressed to it: broadcasts, multicast, and other addresses.
 //!
-//! The bridge tags such a frame once for each port ([`tartan_host::receiver_tag`]). It is evaluated like a unicast packet to that
+//! The bridge tags such a frame once for each port ([`tartan_dataplane::receiver_tag`]). It is evaluated like a unicast packet to that
 //! port's pod: by the sender's egress policies and by the receiver's ingress policies. All copies of a frame share one conntrack
 //! entry, so no verdict is kept there, and each packet is evaluated.
 
 use std::borrow::Cow;
 
-use tartan_host::nftables::{Field, Statement};
-use tartan_host::policy::{Direction, Judgement, PeerSetId};
-use tartan_host::{STRAY, TUNNEL_TAG};
+use tartan_dataplane::nftables::{Field, Statement};
+use tartan_dataplane::policy::{Direction, Judgement, PeerSetId};
+use tartan_dataplane::{STRAY, TUNNEL_TAG};
 use tartan_model::{Family, Mac};
 
 use super::super::encode::load;

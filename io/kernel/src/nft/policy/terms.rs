@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use tartan_host::nftables::{Field, Statement};
-use tartan_host::policy::Direction;
+use tartan_dataplane::nftables::{Field, Statement};
+use tartan_dataplane::policy::Direction;
 use tartan_model::Family;
 
 use super::super::encode::{

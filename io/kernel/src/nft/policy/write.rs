@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_host::policy::{
+use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, HostJudged, Identity, IdentityId, Judge, Judgement, PeerSet,
     PeerSetId, PolicyKey, PolicyRow, Stage,
 };
-use tartan_host::{Key, Notice, Row, Step};
+use tartan_dataplane::{Key, Notice, Row, Step};
 
 use super::super::socket::Batch;
 use super::draft::{Draft, For};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use tartan_host::policy::Direction::Ingress;
-use tartan_host::{Row, Step};
+use tartan_dataplane::policy::Direction::Ingress;
+use tartan_dataplane::{Row, Step};
 use tartan_kernel::Kernel;
 
 use super::world::{create_all, identity, judge, judged, member, own, remotes};

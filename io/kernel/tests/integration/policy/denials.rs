@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tartan_host::policy::Direction::{self, Egress, Ingress};
-use tartan_host::{Denial, Row};
+use tartan_dataplane::policy::Direction::{self, Egress, Ingress};
+use tartan_dataplane::{Denial, Row};
 use tartan_kernel::{DenialLog, Kernel, netns};
 
 use super::world::{

@@ -4,9 +4,9 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tartan_host::Row;
-use tartan_host::policy::Direction::{self, Egress, Ingress};
-use tartan_host::policy::{Judgement, PeerSet, PolicyRow, Stage};
+use tartan_dataplane::Row;
+use tartan_dataplane::policy::Direction::{self, Egress, Ingress};
+use tartan_dataplane::policy::{Judgement, PeerSet, PolicyRow, Stage};
 use tartan_kernel::netns;
 
 use super::world::{

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use tartan_host::policy::Direction::Ingress;
-use tartan_host::policy::Epoch;
+use tartan_dataplane::policy::Direction::Ingress;
+use tartan_dataplane::policy::Epoch;
 use tartan_kernel::netns;
 
 use super::world::{
@@ -22,7 +22,7 @@ fn marks(world: &World) -> Vec<u32> {
     text.lines().filter_map(mark).collect()
 }
 
-fn rows(epoch: u64) -> Vec<tartan_host::Row> {
+fn rows(epoch: u64) -> Vec<tartan_dataplane::Row> {
     let mut rows = vec![judge(epoch), remotes(1, Ingress, &[]), identity(3, Ingress, &[], 1)];
     rows.extend(CLIENT.map(|client| member(1, client)));
     rows.extend(SERVER.map(|server| judged(Ingress, server, 3)));

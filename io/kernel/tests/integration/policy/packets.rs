@@ -1,8 +1,8 @@
 //! Packets are judged.
 
-use tartan_host::policy::Direction::{Egress, Ingress};
-use tartan_host::policy::{AddressSetId, Judgement, PeerSet, PeerTier, PolicyRow};
-use tartan_host::{Row, Step};
+use tartan_dataplane::policy::Direction::{Egress, Ingress};
+use tartan_dataplane::policy::{AddressSetId, Judgement, PeerSet, PeerTier, PolicyRow};
+use tartan_dataplane::{Row, Step};
 
 use super::world::{
     CLIENT, Flow, OTHER, SERVER, World, addresses, create_all, everybody, identity, is_refused, judge,

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use tartan_host::policy::Direction::{Egress, Ingress};
-use tartan_host::policy::{
+use tartan_dataplane::policy::Direction::{Egress, Ingress};
+use tartan_dataplane::policy::{
     AddressSetId, Direction, Epoch, Identity, IdentityId, Judge, Judgement, PeerSet, PeerSetEntry, PeerSetId,
     PeerTier, PolicyKey, PolicyRow, PortClass, Stage,
 };
-use tartan_host::{KernelState, Key, Row, Step, StepError, diff};
+use tartan_dataplane::{KernelState, Key, Row, Step, StepError, diff};
 use tartan_kernel::Kernel;
 
 use super::world::{

@@ -6,11 +6,11 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_host::policy::{
+use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judge, Judged, Judgement,
     Open, Own, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PortClass, Stage,
 };
-use tartan_host::{Row, Step};
+use tartan_dataplane::{Row, Step};
 use tartan_kernel::netns;
 
 use crate::common::Scratch;

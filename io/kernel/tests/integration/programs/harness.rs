@@ -8,8 +8,8 @@ use std::time::Duration;
 use etherparse::PacketBuilder;
 use libbpf_rs::query::{ProgInfoIter, ProgInfoQueryOptions};
 use libbpf_rs::{MapCore, MapHandle};
-use tartan_host::nftables::TableFamily;
-use tartan_host::{Element, ElementValue, Link, Parts, Row, Ruleset, Step};
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::{Element, ElementValue, Link, Parts, Row, Ruleset, Step};
 use tartan_kernel::{Kernel, PROGRAMS, PacketSocket, Pins, Rtnl, netns};
 use tartan_model::Mac;
 

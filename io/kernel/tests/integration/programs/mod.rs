@@ -12,7 +12,7 @@ use harness::{
     LINK, MAC, NODE, Sender, classifier, element, guarding, index, ruleset, source, turn_to_nftables, within,
 };
 use libbpf_rs::MapCore;
-use tartan_host::{ElementValue, Protocol, Row, Step};
+use tartan_dataplane::{ElementValue, Protocol, Row, Step};
 use tartan_kernel::{BpfError, PROGRAMS, Pins, netns};
 
 use crate::common::{Scratch, create, on, remove};

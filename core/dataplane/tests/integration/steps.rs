@@ -3,7 +3,7 @@
 
 use std::num::NonZeroU8;
 
-use tartan_host::*;
+use tartan_dataplane::*;
 use tartan_model::Mtu;
 
 use crate::rows::{address, bare, fdb, ip, link, mac, name, neighbor, qdisc, route, uplink, vxlan};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tartan_host::*;
+use tartan_dataplane::*;
 use tartan_model::{Cidr, IfName, Mac, Mtu};
 
 pub(crate) fn name(text: &str) -> IfName {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tartan_host::*;
+use tartan_dataplane::*;
 
 /// The nodes' addresses, of one family in each pair.
 const PAIRS: [[&str; 2]; 2] = [["192.0.2.1", "192.0.2.2"], ["2001:db8::1", "2001:db8::2"]];

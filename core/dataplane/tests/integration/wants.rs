@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::num::NonZeroU8;
 
 use proptest::prelude::*;
-use tartan_host::nftables::TableFamily;
-use tartan_host::policy::{
+use tartan_dataplane::nftables::TableFamily;
+use tartan_dataplane::policy::{
     AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judge, Judged, Judgement,
     Open, Own, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow, PortClass, Stage,
 };
-use tartan_host::*;
+use tartan_dataplane::*;
 use tartan_model::{Family, IfName, Mtu};
 
 use crate::rows::{address, fdb, flood, ip, link, mac, neighbor, port_mac, qdisc, route, uplink, vxlan};

@@ -1,6 +1,6 @@
 //! The rows of a segment over all nodes: what they go with, and what makes way for them. Seen on Linux 6.18 with iproute2.
 
-use tartan_host::*;
+use tartan_dataplane::*;
 
 use crate::rows::{bare, fdb, flood, link, name, port_mac, vxlan};
 

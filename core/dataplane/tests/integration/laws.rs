@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use tartan_host::policy::PolicyRow;
-use tartan_host::*;
+use tartan_dataplane::policy::PolicyRow;
+use tartan_dataplane::*;
 use tartan_model::IfName;
 
 use crate::rows::{bare, name, route, uplink};

@@ -1,6 +1,6 @@
 //! Rules of others, as far as they are understood.
 
-use tartan_host::{ForeignChain, ForeignRule, Test, Verdict, obstacles};
+use tartan_dataplane::{ForeignChain, ForeignRule, Test, Verdict, obstacles};
 use tartan_model::{Cidr, Family};
 
 fn range(text: &str) -> Cidr {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tartan_mesh::{Charter, Input, Mesh, MeshId, NUMBERS, Now, Output, Own, Sealer, Start};
+use tartan_gossip::{Charter, Input, Mesh, MeshId, NUMBERS, Now, Output, Own, Sealer, Start};
 use tartan_model::NodeId;
 
 use crate::bgp::choices::Choices;

@@ -14,7 +14,7 @@ const ENUMS: [&str; 2] = ["core/decide/src/condition.rs", "core/fabric/src/reaso
 const REPORTS: &str = "apps/tartand/src/query/";
 /// The backends of a cluster add notes, which become reports.
 const NOTE: &str = "Note {";
-const BACKENDS: [&str; 2] = ["core/mesh/src/", "apps/tartand/src/cluster/"];
+const BACKENDS: [&str; 2] = ["core/gossip/src/", "apps/tartand/src/cluster/"];
 /// A state of BGP, which is written like a code.
 const NO_CODE: &str = "Established";
 
@@ -74,8 +74,8 @@ mod tests {
         let files = [
             (ENUMS[0], "#[error(\"No {path}\")]\nA => \"OfEnum\",\nmod tests {\n\"OfTest\""),
             ("apps/tartand/src/query/a.rs", "\"Established\"; Report::new(\n    \"OfReport\", \"a\")"),
-            ("core/mesh/src/a.rs", "let code = \"OfNote\"; Note { code }"),
-            ("core/mesh/src/b.rs", "\"OfNothing\""),
+            ("core/gossip/src/a.rs", "let code = \"OfNote\"; Note { code }"),
+            ("core/gossip/src/b.rs", "\"OfNothing\""),
             (REFERENCE, page),
         ];
         let found = the_reference_has_every_condition(&Workspace::of_files(&files));
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!(
             found,
             [
-                "has 2 rows for OfNote of core/mesh/src/a.rs: write one",
+                "has 2 rows for OfNote of core/gossip/src/a.rs: write one",
                 "has 0 rows for OfReport of apps/tartand/src/query/a.rs: write one",
                 "has a row for Old, which is gone: remove it",
             ]

@@ -46,7 +46,7 @@ const RUNTIMES: [&str; 12] = [
     "compio",
 ];
 
-const DOMAINS: [&str; 7] = ["ipam", "policy", "fabric", "rib", "bgp", "mesh", "tunnel"];
+const DOMAINS: [&str; 7] = ["ipam", "policy", "fabric", "rib", "bgp", "gossip", "tunnel"];
 const DECISIONS: [&str; 2] = ["decide", "policy"];
 
 fn every_crate_is_in_a_layer(workspace: &Workspace) -> Vec<Breach> {
@@ -261,13 +261,13 @@ mod tests {
     fn domains_that_depend_on_each_other_are_reported() {
         let reported = reported(
             domains_do_not_depend_on_each_other,
-            &["core/ipam -> core/dataplane -> core/fabric", "core/bgp ~> core/mesh"],
+            &["core/ipam -> core/dataplane -> core/fabric", "core/bgp ~> core/gossip"],
         );
         assert_eq!(
             reported,
             [
                 "core/ipam/Cargo.toml: reaches tartan-ipam -> tartan-dataplane -> tartan-fabric",
-                "core/bgp/Cargo.toml: reaches tartan-bgp -> tartan-mesh"
+                "core/bgp/Cargo.toml: reaches tartan-bgp -> tartan-gossip"
             ]
         );
     }

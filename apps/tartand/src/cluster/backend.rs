@@ -19,7 +19,7 @@ use tartan_decide::{Claim, Loan, Update};
 use tartan_model::{AttachmentKey, Cidr, NetworkName, Node, NodeId};
 use thiserror::Error;
 
-pub use tartan_mesh::Note as ClusterNote;
+pub use tartan_gossip::Note as ClusterNote;
 
 /// What a backend reports.
 #[derive(Debug)]

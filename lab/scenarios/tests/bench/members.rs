@@ -5,7 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tartan_mesh::{Input, Mesh, Now, Output, Own, Sealer, Start};
+use tartan_gossip::{Input, Mesh, Now, Output, Own, Sealer, Start};
 use tartan_model::NodeId;
 
 use crate::large_mesh::ready;

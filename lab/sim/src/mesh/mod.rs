@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use tartan_mesh::{Charter, Input, MeshId, NUMBERS, Output, Own, Start};
+use tartan_gossip::{Charter, Input, MeshId, NUMBERS, Output, Own, Start};
 use tartan_model::NodeId;
 
 use crate::random::Random;

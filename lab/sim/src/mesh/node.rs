@@ -5,7 +5,7 @@ use std::mem;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use tartan_mesh::{Answer, Input, Mesh, Now, Output, Own, Refusal, Start};
+use tartan_gossip::{Answer, Input, Mesh, Now, Output, Own, Refusal, Start};
 use tartan_model::NodeId;
 
 use super::disk::Disk;
@@ -179,7 +179,7 @@ impl MeshNode {
     /// Asks for a number; for this one if the node has pods there.
     pub(super) fn claim(&mut self, ticket: u64, wanted: u16) -> Input {
         self.claims.insert(ticket);
-        Input::Claim { ticket, wanted, below: tartan_mesh::NUMBERS }
+        Input::Claim { ticket, wanted, below: tartan_gossip::NUMBERS }
     }
 
     /// How many claims wait.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use tartan_mesh::{Answer, Input, MemberState, Refusal};
+use tartan_gossip::{Answer, Input, MemberState, Refusal};
 use tartan_model::NetworkName;
 use tartan_sim::{Happening, MeshNode, MeshSimulation};
 
@@ -286,7 +286,7 @@ fn nodes_at_the_ends_of_a_chain_count_together() {
         [0, 2].into_iter().all(|end| {
             let members = mesh.nodes[end].mesh().status().members;
             let members = members.iter().filter(|member| member.state != MemberState::Forgotten);
-            members.map(|member| member.owned).sum::<u16>() == tartan_mesh::NUMBERS
+            members.map(|member| member.owned).sum::<u16>() == tartan_gossip::NUMBERS
         })
     };
     assert!(!is_counted(&mesh));

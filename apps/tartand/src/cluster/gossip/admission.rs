@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tartan_api::network::Encryption;
+use tartan_gossip::{MeshId, Sealer};
 use tartan_handshake::{Ciphers, Config, Engine, Identity, Moment, Output, PasswordKeys, PeerConfig};
-use tartan_mesh::{MeshId, Sealer};
 use tartan_model::{NodeId, PublicKey};
 use zeroize::Zeroizing;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use tartan_mesh::SAVED_RECORDS;
+use tartan_gossip::SAVED_RECORDS;
 
 /// An entry to write, or to delete.
 pub(super) type Entry = (String, Option<Vec<u8>>);

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use tartan_api::endpoint::PublishedEndpoint;
 use tartan_decide::{Claim, Update};
-use tartan_mesh::{Mesh, NUMBERS};
+use tartan_gossip::{Mesh, NUMBERS};
 use tartan_model::{Cidr, Name, NetworkName, NodeId, Pool};
 use tartan_store::{BLOCKS, BlockKey, EntryKey, Owner};
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
-use tartan_mesh::{Charter, Start};
+use tartan_gossip::{Charter, Start};
 use tartan_store::{Durability, Sqlite, Store, StoreError};
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -224,7 +224,7 @@ impl Files {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use tartan_mesh::MeshId;
+    use tartan_gossip::MeshId;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tartan_mesh::{Charter, MeshId};
+use tartan_gossip::{Charter, MeshId};
 use tartan_model::{NodeId, PublicKey};
 
 /// The first byte of each kind of message. Handshakes begin with [`tartan_handshake::FIRST_BYTE`].

@@ -7,8 +7,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tartan_gossip::{Charter, MeshId, Sealer};
 use tartan_handshake::{Engine, Failure, Identity, Moment, PasswordKeys};
-use tartan_mesh::{Charter, MeshId, Sealer};
 use tartan_model::NodeId;
 use zeroize::Zeroizing;
 

@@ -11,8 +11,8 @@ use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Left, LeftBlock};
 use tartan_decide::{Claim, Loan, Update};
-use tartan_io_mesh::Sockets;
-use tartan_mesh::{Answer, Input, Mesh, Moment, Now, Output, Refusal, Sealer};
+use tartan_gossip::{Answer, Input, Mesh, Moment, Now, Output, Refusal, Sealer};
+use tartan_io_gossip::Sockets;
 use tartan_model::{AttachmentKey, Cidr, Family, NetworkName, Node, NodeId};
 use tartan_store::EntryKey;
 use tracing::{debug, warn};
@@ -541,7 +541,7 @@ fn refused(refusal: &Refusal) -> Failure {
 #[cfg(test)]
 mod tests {
     use tartan_api::object::parse;
-    use tartan_mesh::{Charter, MeshId, Own, Start};
+    use tartan_gossip::{Charter, MeshId, Own, Start};
     use tartan_model::NodeName;
 
     use super::*;

@@ -1,6 +1,6 @@
 //! The cluster's state without a store: each node has all of it, and tells the others what changes.
 //!
-//! One thread has the mesh ([`tartan_mesh`]), its sockets and its files. Questions go to it as code that it runs. What it reports
+//! One thread has the mesh ([`tartan_gossip`]), its sockets and its files. Questions go to it as code that it runs. What it reports
 //! are the same updates as those of a store: its records have the keys and values of store entries.
 
 mod admission;
@@ -27,9 +27,9 @@ use tartan_api::mesh::{MeshMemberRow, MeshMemberState, MeshStatus};
 use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, Left};
+use tartan_gossip::{MemberState, MemberStatus, Mesh, Status};
 use tartan_inbox::Commands;
-use tartan_io_mesh::Sockets;
-use tartan_mesh::{MemberState, MemberStatus, Mesh, Status};
+use tartan_io_gossip::Sockets;
 use tartan_model::{NodeId, Port};
 use tracing::error;
 

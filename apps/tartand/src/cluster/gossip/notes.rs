@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_mesh::{Mesh, Moment, Note};
+use tartan_gossip::{Mesh, Moment, Note};
 
 use crate::cluster::gossip::hello::{Strange, Welcome};
 use crate::cluster::gossip::joining::{Joiner, Refusal};

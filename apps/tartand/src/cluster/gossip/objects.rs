@@ -4,7 +4,7 @@
 use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
-use tartan_mesh::{Input, MAX_VALUE, Mesh};
+use tartan_gossip::{Input, MAX_VALUE, Mesh};
 use tartan_model::Pool;
 use tartan_store::EntryKey;
 

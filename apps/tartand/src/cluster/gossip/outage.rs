@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tartan_mesh::Moment;
+use tartan_gossip::Moment;
 use tracing::warn;
 
 use crate::cluster::gossip::backlog::Entry;

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
+use tartan_gossip::{Charter, Input, Mesh, MeshId, Moment, Own, Sealer, Start, Status};
 use tartan_handshake::{FIRST_BYTE, Identity, PasswordFile, PasswordKeys};
 use tartan_inbox::{Commands, Inbox};
-use tartan_io_mesh::Sockets;
+use tartan_io_gossip::Sockets;
 use tartan_kernel::trim_heap;
-use tartan_mesh::{Charter, Input, Mesh, MeshId, Moment, Own, Sealer, Start, Status};
 use tracing::{error, info, warn};
 
 use crate::cluster::gossip::admission::{Admission, Datagram, Secret, engine};

@@ -13,7 +13,7 @@ use tartan_api::object::{Object, ObjectKind, parse};
 use tartan_api::rpc::FailureCode;
 use tartan_api::verb::Action;
 use tartan_decide::{Claim, Update};
-use tartan_io_mesh::Sockets;
+use tartan_io_gossip::Sockets;
 use tartan_model::{Cidr, NodeId};
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use tartan_io_mesh::{MAX_DATAGRAM, MAX_MESSAGE, Sockets};
+use tartan_io_gossip::{MAX_DATAGRAM, MAX_MESSAGE, Sockets};
 
 /// Opens both sockets at a free port. The kernel chooses it for connections, and another process may have it for datagrams.
 fn open(address: impl Into<SocketAddr>) -> Sockets {

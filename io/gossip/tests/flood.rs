@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
-use tartan_io_mesh::{MAX_DATAGRAM, Sockets};
+use tartan_io_gossip::{MAX_DATAGRAM, Sockets};
 
 const STRANGERS: u32 = 10_000;
 /// How many connections the strangers keep open: a process has 1,024 descriptors.

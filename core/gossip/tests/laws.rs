@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use tartan_mesh::{Charter, Input, Mesh, MeshId, NUMBERS, Now, Output, Own, Start};
+use tartan_gossip::{Charter, Input, Mesh, MeshId, NUMBERS, Now, Output, Own, Start};
 use tartan_model::NodeId;
 
 const NODES: u8 = 3;

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::network::VxlanDriver;
 use tartan_dataplane::policy::PolicyRow;
-use tartan_fabric::{RejectedPath, SelectedPath};
 use tartan_model::{Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Vni};
+use tartan_paths::{RejectedPath, SelectedPath};
 
 use crate::{Condition, EgressRules, Loan};
 

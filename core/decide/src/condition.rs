@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use tartan_fabric::Reason;
 use tartan_model::{Cidr, Family, Mtu, Name, NetworkName, NoUplink, NodeId, NodeName, Path, PodName};
+use tartan_paths::Reason;
 use tartan_policy::form::PolicyId;
 use thiserror::Error;
 

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use tartan_api::network::{Encryption, Network};
-use tartan_fabric::{PathSelection, RejectedPath, vxlan_device};
 use tartan_model::{
     Attachment, AttachmentKey, Cidr, Endpoint, Family, IfName, InterfaceAddress, Mac, Mtu, NetworkName, Node,
     NodeId, Path, Port,
 };
+use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 
 use crate::lower::{GATEWAY_IPV4, GATEWAY_IPV6, has_loopback_ports, host_mac};
 use crate::paths::{Traffic, pool_over};

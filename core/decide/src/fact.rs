@@ -15,13 +15,13 @@ use tartan_api::network::{EgressToNode, Network, Transport};
 use tartan_api::object::PolicyObject;
 use tartan_api::policy::NetworkPolicy;
 use tartan_api::service::Backend;
-use tartan_fabric::PathState;
 use tartan_ipam::IpamError;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
     NetnsPlace, NetworkName, NoUplink, Node, NodeId, ObjectName, Path, PathFault, PodName, PolicyName,
     PolicyObjectKind, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
+use tartan_paths::PathState;
 use thiserror::Error;
 
 use crate::{AddressRequest, Description, Loan, NoFreeBlock, ReleasedAddress, Reservation, Scope, Seal};

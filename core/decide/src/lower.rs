@@ -14,8 +14,8 @@ use tartan_dataplane::{
     Address, Element, ElementValue, Fdb, Link, LinkKind, Neighbor, NetnsToken, NextHops, Parts, Protocol,
     Route, RouteKind, Row, Ruleset, Sysctl, SysctlKey,
 };
-use tartan_fabric::SelectedPath;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
+use tartan_paths::SelectedPath;
 
 use crate::segment::vxlan_port;
 use crate::{Choice, NetworkChoice, NodeChoice, PeerChoice, PeerRoutes, RetriedPath};

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use tartan_api::network::{Encryption, Network};
-use tartan_fabric::{Carrier, PathSelection, PathState, Payload, Reason, SelectedPath, path_mtu};
 use tartan_model::{Cidr, Cipher, Family, Mtu, NetworkName, Node, NodeId, Path, PathFault};
+use tartan_paths::{Carrier, PathSelection, PathState, Payload, Reason, SelectedPath, path_mtu};
 
 use crate::{PeerRoutes, RetriedPath, World};
 
@@ -71,7 +71,7 @@ impl World {
 
     /// The MTU of a network's pods on a node.
     pub(crate) fn fitting_mtu(&self, own: &Node, network: &Network, fixed: Option<Mtu>) -> Mtu {
-        tartan_fabric::pod_mtu(own, &self.allowed(&network.paths), self.payload(network.is_segment()), fixed)
+        tartan_paths::pod_mtu(own, &self.allowed(&network.paths), self.payload(network.is_segment()), fixed)
     }
 
     fn payload(&self, is_frame: bool) -> Payload {
@@ -110,7 +110,7 @@ impl World {
         Traffic { family, paths }: Traffic<'_>,
     ) -> PathSelection {
         let paths = with_sleeve(paths, self.is_encrypted_to(peer));
-        tartan_fabric::choose(own, peer, &paths, family, |path| {
+        tartan_paths::choose(own, peer, &paths, family, |path| {
             let unencrypted = || self.unencrypted(peer, path.path, &network.paths);
             let no_relay = || if path.path == Path::Relay { self.no_relay(peer) } else { None };
             let lost = || self.fault(network, peer, path.path);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tartan_api::network::Network;
-use tartan_fabric::SelectedPath;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mtu, Node, Path};
+use tartan_paths::SelectedPath;
 use tartan_probe::ProbeTarget;
 
 use crate::segment::vxlan_port;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use tartan_api::network::Encryption;
-use tartan_fabric::SelectedPath;
 use tartan_model::{Cidr, Family, Mac, Mtu, Node, NodeId, Path, PublicKey};
+use tartan_paths::SelectedPath;
 
 use crate::World;
 
@@ -88,7 +88,7 @@ impl World {
 
     fn sleeve_peer(&self, own: &Node, peer: &Node) -> Option<SleevePeer> {
         let end = peer.sleeve?;
-        let underlay = tartan_fabric::tunnel_ends(own, peer).ok()?;
+        let underlay = tartan_paths::tunnel_ends(own, peer).ok()?;
         if self.astray(peer, &SelectedPath { path: Path::Sleeve, underlay }).is_some() {
             return None;
         }

@@ -10,12 +10,12 @@ use tartan_api::kubernetes::{NamedPort, NamespaceObject, PodObject};
 use tartan_api::label::Labels;
 use tartan_api::network::{EgressToNode, MtuChoice, Network, Transport};
 use tartan_api::policy::NetworkPolicy;
-use tartan_fabric::PathState;
 use tartan_ipam::BlockAddresses;
 use tartan_model::{
     AttachmentKey, Cidr, Endpoint, Family, KNOWN_KINDS, ListName, Mac, Mtu, Name, NetworkName, NoUplink,
     Node, NodeId, NodeName, Path, PodName, PolicyName, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
+use tartan_paths::PathState;
 use tartan_policy::{IdentityId, PeerSetId};
 
 use crate::bgp::BgpObjects;

@@ -9,7 +9,7 @@ pub(crate) const LINTS: &[Lint] = &[the_reference_has_every_condition];
 
 const REFERENCE: &str = "docs/reference/conditions.md";
 /// Enums whose variants have codes.
-const ENUMS: [&str; 2] = ["core/decide/src/condition.rs", "core/fabric/src/reason.rs"];
+const ENUMS: [&str; 2] = ["core/decide/src/condition.rs", "core/paths/src/reason.rs"];
 /// Nothing outside of this folder can make a report of the agent.
 const REPORTS: &str = "apps/tartand/src/query/";
 /// The backends of a cluster add notes, which become reports.

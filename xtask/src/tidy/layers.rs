@@ -46,7 +46,7 @@ const RUNTIMES: [&str; 12] = [
     "compio",
 ];
 
-const DOMAINS: [&str; 7] = ["ipam", "policy", "fabric", "rib", "bgp", "gossip", "tunnel"];
+const DOMAINS: [&str; 7] = ["ipam", "policy", "paths", "rib", "bgp", "gossip", "tunnel"];
 const DECISIONS: [&str; 2] = ["decide", "policy"];
 
 fn every_crate_is_in_a_layer(workspace: &Workspace) -> Vec<Breach> {
@@ -168,7 +168,7 @@ mod tests {
         let workspace = Workspace::drawn(&[
             "core/ipam -> core/model",
             "core/decide -> core/ipam",
-            "core/decide -> core/fabric -> core/model",
+            "core/decide -> core/paths -> core/model",
             "core/model ~> tempfile -> rustix",
             "io/kernel -> core/dataplane -> core/model",
             "io/kernel -> nix",
@@ -261,12 +261,12 @@ mod tests {
     fn domains_that_depend_on_each_other_are_reported() {
         let reported = reported(
             domains_do_not_depend_on_each_other,
-            &["core/ipam -> core/dataplane -> core/fabric", "core/bgp ~> core/gossip"],
+            &["core/ipam -> core/dataplane -> core/paths", "core/bgp ~> core/gossip"],
         );
         assert_eq!(
             reported,
             [
-                "core/ipam/Cargo.toml: reaches tartan-ipam -> tartan-dataplane -> tartan-fabric",
+                "core/ipam/Cargo.toml: reaches tartan-ipam -> tartan-dataplane -> tartan-paths",
                 "core/bgp/Cargo.toml: reaches tartan-bgp -> tartan-gossip"
             ]
         );

@@ -15,12 +15,12 @@ use tartan_api::object::{Object, parse};
 use tartan_decide::{
     AddressRequest, Attach, Choice, Description, EgressRules, Loan, Reservation, Scope, Seal, Update, World,
 };
-use tartan_fabric::PathState;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Cipher, Container, Family, HostPort, InterfaceAddress, Mac, Mtu,
     NetnsPlace, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey, RateLimit,
     Runtime, SleeveEnd, Uplink,
 };
+use tartan_paths::PathState;
 
 pub(crate) const THIS: u8 = 1;
 

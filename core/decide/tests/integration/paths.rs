@@ -10,11 +10,11 @@ use tartan_api::network::Network;
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::{PeerRow, RouteRow};
 use tartan_decide::{Probed, Scope, Seal, Update, Ways, World};
-use tartan_fabric::PathState;
 use tartan_model::{
     AttachmentKey, Cidr, Cipher, Family, Mtu, NetworkName, NoUplink, Node, NodeId, Path, PathFault,
     PublicKey, SleeveEnd, Uplink,
 };
+use tartan_paths::PathState;
 
 fn id(n: u8) -> NodeId {
     NodeId::from_bytes([n; 16])

@@ -11,11 +11,11 @@ use tartan_decide::{
     AddressRequest, Attach, Choice, Loan, Probed, Refused, Reservation, Scope, SleevePeer, Update, World,
     added,
 };
-use tartan_fabric::PathState;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, Node, NodeId, Path, PathFault, PublicKey, SleeveEnd,
     Uplink,
 };
+use tartan_paths::PathState;
 
 const END: SleeveEnd = SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) };
 const WEB: Mac = Mac::from_bytes([2, 0, 0, 0, 0, 5]);

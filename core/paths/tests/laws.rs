@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use tartan_fabric::{
+use tartan_model::{Family, InterfaceAddress, Mtu, Node, NodeId, Path, PathFault, SleeveEnd, Vni};
+use tartan_paths::{
     Carrier, PathSelection, Payload, Reason, SelectedPath, Underlay, path_mtu, pod_mtu, vxlan_device,
 };
-use tartan_model::{Family, InterfaceAddress, Mtu, Node, NodeId, Path, PathFault, SleeveEnd, Vni};
 
 const TUNNEL: [Path; 1] = [Path::Vxlan];
 const ROUTE: [Path; 1] = [Path::Direct];
@@ -39,7 +39,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
 
 /// Chooses by what the two publish alone.
 fn choose(own: &Node, peer: &Node, paths: &[Path], pods: Family) -> PathSelection {
-    tartan_fabric::choose(own, peer, paths, pods, |_| None)
+    tartan_paths::choose(own, peer, paths, pods, |_| None)
 }
 
 fn behind(public: &[&str], node: Node) -> Node {
@@ -303,7 +303,7 @@ fn a_path_that_loses_packets_is_left_for_the_next_one_and_tried_again() {
             let (peer, carrier) = ("n2".parse().unwrap(), Carrier::Udp(8472));
             faulty.contains(&path.path).then_some(Reason::Fault { peer, fault: PathFault::NoAnswer, carrier })
         };
-        let found = tartan_fabric::choose(&nodes[0], &nodes[1], &ALL, Family::Ipv4, fault);
+        let found = tartan_paths::choose(&nodes[0], &nodes[1], &ALL, Family::Ipv4, fault);
         let retried: Vec<Path> = found.retried.iter().map(|path| path.path).collect();
         (found.selected.unwrap().path, retried, found.rejected.len())
     };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tartan_api::container::NAME_SERVERS;
-use tartan_names::{Directory, NameServer, NotNow};
+use tartan_dns::{Directory, NameServer, NotNow};
 
 use crate::containers::InternalSubnets;
 use crate::event::{Event, Inbox};

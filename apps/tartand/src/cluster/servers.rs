@@ -82,7 +82,7 @@ pub(super) fn follow(servers: Vec<String>, observed: Observed) -> io::Result<()>
         return Ok(());
     }
     let Observed { reporter, failures } = observed;
-    let mut addresses = Addresses::new(tartan_names::host_resolvers);
+    let mut addresses = Addresses::new(tartan_dns::host_resolvers);
     let report = move |found: Option<BTreeSet<SocketAddr>>| {
         found.is_none_or(|found| reporter.report(|known| known.configured = found))
     };

@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::Value;
 use tartan_api::kube;
 use tartan_api::object::{self, Object, ObjectKind};
-use tartan_sidecar::{ApiError, ApiServer, First};
+use tartan_kube_incluster::{ApiError, ApiServer, First};
 
 use crate::output::say;
 use crate::usage::Usage;

@@ -6,7 +6,7 @@ use std::thread;
 use anyhow::{Context, Result};
 use clap::Args;
 use nix::sys::signal::{SigSet, Signal};
-use tartan_sidecar::{ApiServer, MetricsServer};
+use tartan_kube_incluster::{ApiServer, MetricsServer};
 
 use crate::output::say;
 

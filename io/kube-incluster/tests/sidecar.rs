@@ -15,7 +15,7 @@ use rustls::{
     StreamOwned,
 };
 use serde_json::{Value, json};
-use tartan_sidecar::{ApiError, ApiServer, First, MetricsServer};
+use tartan_kube_incluster::{ApiError, ApiServer, First, MetricsServer};
 use tempfile::TempDir;
 
 const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";

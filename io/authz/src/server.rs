@@ -13,7 +13,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use tartan_runtime::Runtime;
+use tartan_threads::Runtime;
 use tokio::net::{UnixListener as AsyncListener, UnixStream};
 use tokio::task::JoinSet;
 use tracing::debug;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags};
 use tartan_bgp::PeerConfig;
 use tartan_bgp::bfd::{Failure, Monitor, MonitorOutput, State, Watch};
-use tartan_inbox::{Commands, Inbox};
+use tartan_threads::inbox::{Commands, Inbox};
 use tracing::{debug, warn};
 
 use crate::bfd::{BfdSocket, PORT};
@@ -62,7 +62,7 @@ impl PeerMonitor {
         random: u64,
         report: impl Fn(IpAddr, Option<Failure>) + Send + 'static,
     ) -> io::Result<PeerMonitor> {
-        let (commands, inbox) = tartan_inbox::open()?;
+        let (commands, inbox) = tartan_threads::inbox::open()?;
         let worker = Worker {
             monitor: Monitor::new(random),
             signed: BTreeMap::new(),

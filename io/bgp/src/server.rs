@@ -15,8 +15,8 @@ use tartan_bgp::{
     AnyCommunity, ConnectionId, NO_ANSWER, Output, Password, PathReport, PeerConfig, PeerReport,
     SessionInput, Speaker, SpeakerConfig, State,
 };
-use tartan_inbox::{Commands, Inbox};
 use tartan_model::Cidr;
+use tartan_threads::inbox::{Commands, Inbox};
 use tracing::{debug, warn};
 
 use crate::connection::Connection;
@@ -87,7 +87,7 @@ impl Server {
         report: impl FnMut(Report) + Send + 'static,
     ) -> Result<Server, ServerError> {
         let listeners = listen_at.iter().map(|address| listen(*address)).collect::<Result<_, _>>()?;
-        let (commands, inbox) = tartan_inbox::open().map_err(ServerError::Start)?;
+        let (commands, inbox) = tartan_threads::inbox::open().map_err(ServerError::Start)?;
         let commands = Arc::new(commands);
         let addresses: Vec<IpAddr> = listen_at.iter().map(SocketAddr::ip).collect();
         let from_bfd = commands.clone();

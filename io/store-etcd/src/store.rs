@@ -7,11 +7,11 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tartan_runtime::Runtime;
 use tartan_store::{
     Durability, Entry, Expect, Holder, Lease, Listing, Revision, Store, StoreError, Watch, check_key,
     check_prefix, check_value,
 };
+use tartan_threads::Runtime;
 use tokio::time::Instant;
 
 use crate::client::{Called, Client, DEADLINE, end_of, key_of};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use http::uri::PathAndQuery;
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use tartan_runtime::Runtime;
 use tartan_store::{Change, Entry, Revision, StoreError, Watch};
+use tartan_threads::Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::Stream;

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
-use tartan_runtime::Runtime;
+use tartan_threads::Runtime;
 
 use crate::api::{Api, change, get};
 use crate::connection::connect;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::{self, JoinHandle};
 
-use tartan_inbox::Commands;
 use tartan_kernel::Rtnl;
 use tartan_model::NodeId;
+use tartan_threads::inbox::Commands;
 use tartan_tunnel::{Drops, Engine, Event, Settings, TunnelPeer};
 
 use crate::device::{Device, Layer, Port};
@@ -42,7 +42,7 @@ impl Tunnel {
                 joins_udp: device.takes_udp,
                 random: config.random,
             };
-            let (commands, inbox) = tartan_inbox::open().map_err(TunnelError::Start)?;
+            let (commands, inbox) = tartan_threads::inbox::open().map_err(TunnelError::Start)?;
             let (packet, buffers) = worker::buffers();
             let worker = Worker {
                 engine: Engine::new(settings),

@@ -10,8 +10,8 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags};
 use nix::time::{ClockId, clock_gettime};
 use quinn_udp::RecvMeta;
-use tartan_inbox::Inbox;
 use tartan_model::NodeId;
+use tartan_threads::inbox::Inbox;
 use tartan_tunnel::{Arrival, Datagrams, Drops, Engine, Event, Moment, TunnelPeer};
 use tracing::warn;
 

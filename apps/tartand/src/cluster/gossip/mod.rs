@@ -28,9 +28,9 @@ use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, Left};
 use tartan_gossip::{MemberState, MemberStatus, Mesh, Status};
-use tartan_inbox::Commands;
 use tartan_io_gossip::Sockets;
 use tartan_model::{NodeId, Port};
+use tartan_threads::inbox::Commands;
 use tracing::error;
 
 use crate::cluster::{
@@ -95,7 +95,7 @@ impl GossipCluster {
     ) -> anyhow::Result<Arc<GossipCluster>> {
         let (id, name) = (setup.identity.id, setup.identity.name.to_string());
         let port = Port::new(setup.port).context("the port of gossip is 0")?;
-        let (commands, inbox) = tartan_inbox::open().context("cannot make an event descriptor")?;
+        let (commands, inbox) = tartan_threads::inbox::open().context("cannot make an event descriptor")?;
         let (commands, view) = (Arc::new(commands), SharedView::default());
         let worker = Worker::new(setup, commands.clone(), events, sockets, files, view.clone())?;
         let thread = Builder::new().name("mesh".into()).spawn(move || worker.run(&inbox));

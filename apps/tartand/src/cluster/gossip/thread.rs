@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::Context;
 use tartan_gossip::{Charter, Input, Mesh, MeshId, Moment, Own, Sealer, Start, Status};
 use tartan_handshake::{FIRST_BYTE, Identity, PasswordFile, PasswordKeys};
-use tartan_inbox::{Commands, Inbox};
 use tartan_io_gossip::Sockets;
 use tartan_kernel::trim_heap;
+use tartan_threads::inbox::{Commands, Inbox};
 use tracing::{error, info, warn};
 
 use crate::cluster::gossip::admission::{Admission, Datagram, Secret, engine};

@@ -28,7 +28,6 @@ mod occupant;
 mod peer_set;
 mod ports;
 mod ranges;
-pub mod reference;
 mod rulebook;
 mod services;
 mod slab;

@@ -2,10 +2,10 @@
 
 use proptest::prelude::*;
 use tartan_model::Verdict;
+use tartan_oracle::generate::{call, cluster_with_calls, flow};
+use tartan_oracle::reference::verdict_of_call;
 use tartan_policy::call::{Call, Certificate, HttpCall};
-use tartan_policy::reference::verdict_of_call;
 
-use crate::generate::{call, cluster_with_calls, flow};
 use crate::tables::{Tables, asked, whole, without_early_stages};
 
 /// How many clusters the law is tried on, with 10 calls each: more of them with `TARTAN_POLICY_CASES=100000`.

@@ -13,11 +13,11 @@ use tartan_api::policy::{
     PolicyVersion, Ports, Protocol,
 };
 use tartan_model::{Direction, NodeName, PolicyName, Verdict};
+use tartan_oracle::generate::{self, flow};
+use tartan_oracle::reference::{Cluster, Flow, verdict};
 use tartan_policy::explain;
 use tartan_policy::form::Endpoint;
-use tartan_policy::reference::{Cluster, Flow, verdict};
 
-use crate::generate::{self, flow};
 use crate::stories;
 use crate::tables::{Book, Change, Tables, Who, asked, changes_of, learn, whole, without_early_stages};
 

@@ -9,13 +9,7 @@
 
 mod analysis;
 mod calls;
-#[path = "../cases/mod.rs"]
-mod cases;
-#[path = "../crowd/mod.rs"]
-mod crowd;
 mod engine;
-#[path = "../generate/mod.rs"]
-mod generate;
 mod laws;
 mod paths;
 mod reference;

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 
 use serde_json::{Value, json};
 use tartan_api::kubernetes::PodObject;
@@ -11,20 +10,18 @@ use tartan_api::label::Labels;
 use tartan_api::object::{Object, ObjectKind, PolicyObject, from_yaml};
 use tartan_api::policy::{NetworkPolicy, Protocol};
 use tartan_model::{Cidr, Family, ObjectName, PolicyObjectKind, Verdict};
-use tartan_policy::reference::{
+use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
+use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
+use tartan_oracle::reference::{
     Cluster, Exemption, Flow, Grant, NAMESPACE_NAME, NamedPort, Pod, PolicyName, Side, judge, number_of,
     verdict,
 };
 
-use crate::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
-use crate::cases::{self, Case, Expectation, Labelled, Probe, Step};
-
 #[test]
 fn every_case_ends_as_it_says() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
     let mut wrong = Vec::new();
     for family in [Family::Ipv4, Family::Ipv6] {
-        let cases = cases::load(&root, &|name| range(family, name));
+        let cases = cases::load(&|name| range(family, name));
         assert!(cases.len() >= 50, "{} cases", cases.len());
         wrong.extend(cases.iter().flat_map(|case| tell(case, family)));
     }

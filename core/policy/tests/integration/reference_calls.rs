@@ -10,10 +10,9 @@ use tartan_api::call::HttpRequest;
 use tartan_api::istio::PROXY_LABEL;
 use tartan_api::object::PolicyObject;
 use tartan_model::{ObjectName, PolicyObjectKind, Verdict};
-use tartan_policy::reference::{Cluster, Flow, Pod, verdict, verdict_of_call};
-
-use crate::generate::objects::object;
-use crate::generate::{call, cluster_with_calls, flow};
+use tartan_oracle::generate::objects::object;
+use tartan_oracle::generate::{call, cluster_with_calls, flow};
+use tartan_oracle::reference::{Cluster, Flow, Pod, verdict, verdict_of_call};
 
 const NODE: &str = "10.0.0.13";
 const OUTSIDE: &str = "192.0.2.7";

@@ -10,11 +10,10 @@ use tartan_api::calico::RuleAction;
 use tartan_api::object::from_yaml;
 use tartan_api::policy::{Direction, NetworkPolicy};
 use tartan_model::{PolicyObjectKind, Verdict};
-use tartan_policy::reference::{Cluster, Flow, Judgement, PolicyName, Side, judge, verdict, verdict_of_end};
-
-use crate::generate::objects::object;
-use crate::generate::spec::{egress_rule, ingress_rule};
-use crate::generate::{self, cluster, flow};
+use tartan_oracle::generate::objects::object;
+use tartan_oracle::generate::spec::{egress_rule, ingress_rule};
+use tartan_oracle::generate::{self, cluster, flow};
+use tartan_oracle::reference::{Cluster, Flow, Judgement, PolicyName, Side, judge, verdict, verdict_of_end};
 
 fn flows() -> impl Strategy<Value = Vec<Flow>> {
     prop::collection::vec(flow(), 32)

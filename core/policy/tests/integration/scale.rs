@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tartan_api::object::PolicyObject;
 use tartan_model::PolicyObjectKind;
+use tartan_oracle::crowd::{endpoint, filled};
 use tartan_policy::Rulebook;
-
-use crate::crowd::{endpoint, filled};
 
 #[test]
 fn one_endpoint_meets_few_selectors_among_thousands_that_share_a_label() {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use tartan_api::endpoint::selectable;
@@ -10,12 +9,12 @@ use tartan_api::kubernetes::PodObject;
 use tartan_api::object::{Object, ObjectKind, PolicyObject};
 use tartan_api::policy::Protocol;
 use tartan_model::{Cidr, Family, Verdict};
+use tartan_oracle::cases::world::{self, NAMESPACES, OUTSIDE, SERVED};
+use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
+use tartan_oracle::reference::{Flow, number_of};
 use tartan_policy::form::{Endpoint, NamedPort};
-use tartan_policy::reference::{Flow, number_of};
 use tartan_policy::{Changes, explain, host_endpoint};
 
-use crate::cases::world::{self, NAMESPACES, OUTSIDE, SERVED};
-use crate::cases::{self, Case, Expectation, Labelled, Probe, Step};
 use crate::tables::{Book, Tables, Who};
 
 /// Labels by what has them, and by their names.
@@ -23,9 +22,8 @@ type LabelsOf = BTreeMap<String, BTreeMap<String, String>>;
 
 /// What is wrong with the engine, by all stories and both families.
 pub(crate) fn tell_all() -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
     let of_family = |family| {
-        let cases = cases::load(&root, &|name| range(family, name));
+        let cases = cases::load(&|name| range(family, name));
         cases.iter().flat_map(|case| Scene::new(family).tell(case)).collect::<Vec<_>>()
     };
     Family::ALL.into_iter().flat_map(of_family).collect()

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tartan_api::endpoint::selectable;
 use tartan_api::object::PolicyObject;
 use tartan_model::{Direction, Judgement, NodeName, Stage};
+use tartan_oracle::reference::{self, Cluster, Flow};
 use tartan_policy::form::{Endpoint, NamedPort};
-use tartan_policy::reference::{self, Cluster, Flow};
 use tartan_policy::{
     Changes, HostIdentity, Identity, IdentityId, JudgedRange, PeerSetId, PeerTier, PortClass, Rulebook,
     explain, host_endpoint,

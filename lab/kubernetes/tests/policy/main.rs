@@ -7,8 +7,6 @@
     reason = "a test that cannot go on stops"
 )]
 
-#[path = "../../../../core/policy/tests/cases/mod.rs"]
-mod cases;
 #[path = "../common/mod.rs"]
 mod common;
 #[path = "../../../scenarios/tests/policy/listeners.rs"]

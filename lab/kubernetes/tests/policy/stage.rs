@@ -11,10 +11,10 @@ use tartan_api::object::{Object, ObjectKind};
 use tartan_kernel::netns;
 use tartan_kubernetes::{PLAIN, PODS, RunningPod, run};
 use tartan_model::{Cidr, Family};
+use tartan_oracle::cases::Labelled;
+use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use tartan_scenarios::wait_until;
 
-use crate::cases::Labelled;
-use crate::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use crate::common::{PATIENCE, Shared};
 use crate::listeners::Listeners;
 

@@ -1,11 +1,10 @@
 //! Stories, told one after the other.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tartan_model::Family;
+use tartan_oracle::cases::{self, Case, Expectation, Labelled, Step};
 
-use crate::cases::{self, Case, Expectation, Labelled, Step};
 use crate::common::Shared;
 use crate::questions::{self, Question};
 use crate::stage::Stage;
@@ -35,8 +34,7 @@ const UNKNOWN: [&str; 4] = ["port-range", "calico-", "cnp-", "istio-"];
 fn stories_end_as_they_say_in_kubernetes() {
     let Some(cluster) = Shared::find() else { return };
     let stage = Stage::new(cluster);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/policy/tests/cases");
-    let mut stories = cases::load(&root, &|name| stage.range(name));
+    let mut stories = cases::load(&|name| stage.range(name));
     let tells_all = std::env::var_os(ALL).is_some();
     stories.retain(|story| {
         let name = story.name.as_str();

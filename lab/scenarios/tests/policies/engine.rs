@@ -1,9 +1,10 @@
 //! The engine alone, with more than a node of today has.
 
 use nix::unistd::Pid;
+use tartan_oracle::crowd;
 use tartan_scenarios::figures;
 
-use crate::{crowd, times};
+use crate::times;
 
 const ENDPOINTS: usize = 250_000;
 const POLICIES: usize = 10_000;

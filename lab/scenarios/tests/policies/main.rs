@@ -9,8 +9,6 @@
 )]
 
 mod changes;
-#[path = "../../../../core/policy/tests/crowd/mod.rs"]
-mod crowd;
 mod cut;
 mod engine;
 mod flows;

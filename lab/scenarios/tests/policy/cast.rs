@@ -12,10 +12,10 @@ use tartan_api::cluster_policy::ClusterPeer;
 use tartan_api::object::{Object, ObjectKind, PolicyObject};
 use tartan_api::policy::{IpBlock, NetworkPolicy, Peer, Ports};
 use tartan_model::{Cidr, Family};
-use tartan_policy::reference::{self, Cluster, Flow};
+use tartan_oracle::cases::world::{NAMESPACES, NODES, OUTSIDE, node_of};
+use tartan_oracle::generate::{self, CLIENT_PORT};
+use tartan_oracle::reference::{self, Cluster, Flow};
 
-use crate::cases::world::{NAMESPACES, NODES, OUTSIDE, node_of};
-use crate::generate::{self, CLIENT_PORT};
 use crate::stage::{Labels, Place, Stage};
 
 /// Addresses that nobody has, among those of pods.

@@ -10,13 +10,13 @@ use tartan_api::policy::{Direction, NetworkPolicy, Protocol};
 use tartan_api::rpc::Request;
 use tartan_api::verb::{PartyGroup, Plan, VerdictChange};
 use tartan_model::{Family, Verdict};
-use tartan_policy::reference::{Cluster, Flow, number_of, verdict_of_end};
+use tartan_oracle::cases::Probe;
+use tartan_oracle::cases::world::{NODES, OUTSIDE};
+use tartan_oracle::generate::{self, CLIENT_PORT};
+use tartan_oracle::reference::{Cluster, Flow, number_of, verdict_of_end};
 use tartan_scenarios::streams::{Kind, Stream};
 
-use crate::cases::Probe;
-use crate::cases::world::{NODES, OUTSIDE};
 use crate::cast::{Cast, draw, play, policies};
-use crate::generate::{self, CLIENT_PORT};
 use crate::questions::{self, Question};
 use crate::stage::{Place, Stage};
 

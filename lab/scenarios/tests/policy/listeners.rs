@@ -13,8 +13,8 @@ use nix::sys::socket::{
     sendto, socket,
 };
 use tartan_kernel::netns;
+use tartan_oracle::cases::world::SERVED;
 
-use crate::cases::world::SERVED;
 use crate::messages::{init_ack, payload};
 use crate::stage::Place;
 

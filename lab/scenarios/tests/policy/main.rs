@@ -8,13 +8,8 @@
     reason = "a test that cannot go on stops"
 )]
 
-#[path = "../../../../core/policy/tests/cases/mod.rs"]
-mod cases;
 mod cast;
 mod foretell;
-#[path = "../../../../core/policy/tests/generate/mod.rs"]
-#[allow(dead_code, reason = "calls are drawn for the core only")]
-mod generate;
 mod listeners;
 mod messages;
 mod objects;

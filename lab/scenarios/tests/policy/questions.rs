@@ -16,8 +16,8 @@ use nix::sys::socket::{
 use tartan_api::policy::Protocol;
 use tartan_kernel::netns;
 use tartan_model::Family;
+use tartan_oracle::cases::Probe;
 
-use crate::cases::Probe;
 use crate::messages::{echo_request, icmp_request, init, is_echo_reply, is_icmp_reply, is_init_ack, payload};
 use crate::stage::Place;
 

@@ -11,11 +11,11 @@ use tartan_api::explain::{Explain, Explanation, Party, ProtocolNumber, Verdict};
 use tartan_api::policy::Protocol;
 use tartan_api::rpc::Request;
 use tartan_model::Family;
-use tartan_policy::reference::{Flow, verdict};
+use tartan_oracle::cases::Probe;
+use tartan_oracle::generate::{self, CLIENT_PORT};
+use tartan_oracle::reference::{Flow, verdict};
 
-use crate::cases::Probe;
 use crate::cast::{Cast, draw, play};
-use crate::generate::{self, CLIENT_PORT};
 use crate::questions::{self, Call, Question};
 use crate::stage::Stage;
 

@@ -16,9 +16,9 @@ use tartan_api::verb::Applied;
 use tartan_kernel::netns;
 use tartan_model::Family;
 use tartan_netlab::agent;
+use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use tartan_scenarios::{Lab, run_command};
 
-use crate::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use crate::listeners::Listeners;
 
 /// How long an agent may take to answer, and all of them to have something in their kernels.

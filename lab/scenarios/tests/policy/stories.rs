@@ -1,10 +1,8 @@
 //! The stories of the core, told to a lab.
 
-use std::path::Path;
-
 use tartan_model::Family;
+use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
 
-use crate::cases::{self, Case, Expectation, Labelled, Probe, Step};
 use crate::questions::{self, Call, Question};
 use crate::stage::{Labels, Stage};
 
@@ -25,8 +23,7 @@ fn stories_end_as_they_say_between_bridged_pods() {
 
 fn stories_end_as_they_say(attachment: &str, is_told: impl Fn(&Case) -> bool) {
     let mut stage = Stage::new(attachment);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/policy/tests/cases");
-    let of = |family| cases::load(&root, &|name| stage.range(family, name));
+    let of = |family| cases::load(&|name| stage.range(family, name));
     let [ipv4, ipv6] = Family::ALL.map(of);
     assert!(ipv4.len() >= 50, "{} stories", ipv4.len());
     let mut wrong = Vec::new();

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use tartan_api::object::{Object, ObjectKind, parse};
+use tartan_oracle::cases::world::NODES;
 use tartan_scenarios::{Lab, run};
-
-use crate::cases::world::NODES;
 
 /// The stores that a lab can have.
 const STORES: [&str; 3] = ["sqlite", "etcd", "gossip"];

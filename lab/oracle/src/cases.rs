@@ -1,4 +1,4 @@
-//! Stories about policies, each a folder beside this file, for whatever enforces policies to be held against.
+//! Stories about policies, each a folder in `cases`, for whatever enforces policies to be held against.
 //!
 //! `expected.txt` tells the story, a step a line; the YAML beside it is what the steps apply. The cluster of [`world`] is
 //! there at the beginning, without policies.
@@ -25,9 +25,8 @@
 //! stands for the address itself. That of a node is the one as which pods see it.
 //!
 //! Pods serve [`world::SERVED`]; a few cases try ports beside these, where a pod has to listen for as long.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a case that cannot be read stops the test")]
 
-pub(crate) mod world;
+pub mod world;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,16 +37,16 @@ use tartan_api::policy::Protocol;
 
 /// A story.
 #[derive(Debug)]
-pub(crate) struct Case {
+pub struct Case {
     /// Its folder.
-    pub(crate) name: String,
+    pub name: String,
     /// What happens, in order.
-    pub(crate) steps: Vec<Step>,
+    pub steps: Vec<Step>,
 }
 
 /// Something that happens, or has to hold by then.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub enum Step {
     /// Objects come, or change.
     Apply(Vec<Object>),
     /// An object goes.
@@ -60,27 +59,27 @@ pub(crate) enum Step {
 
 /// What has labels.
 #[derive(Debug)]
-pub(crate) enum Labelled {
+pub enum Labelled {
     Pod(String),
     Namespace(String),
 }
 
 /// Who reaches whom.
 #[derive(Debug)]
-pub(crate) struct Expectation {
+pub struct Expectation {
     /// Where it stands in `expected.txt`, from 1.
-    pub(crate) line: usize,
+    pub line: usize,
     /// How it is tried.
-    pub(crate) probe: Probe,
+    pub probe: Probe,
     /// The port that clients call from, if it matters.
-    pub(crate) client_port: Option<u16>,
+    pub client_port: Option<u16>,
     /// From where, to where, and whether it passes. Places are those of [`world::places`].
-    pub(crate) cells: BTreeMap<(String, String), bool>,
+    pub cells: BTreeMap<(String, String), bool>,
 }
 
 /// How it is tried whether something is reached.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Probe {
+pub enum Probe {
     Port(Protocol, u16),
     /// Echo requests.
     Icmp,
@@ -89,7 +88,8 @@ pub(crate) enum Probe {
 }
 
 /// All cases below a folder, by name. `range` says what stands for `pods`, `x/a` and so on in YAML.
-pub(crate) fn load(root: &Path, range: &dyn Fn(&str) -> String) -> Vec<Case> {
+pub fn load(range: &dyn Fn(&str) -> String) -> Vec<Case> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases");
     let entries = fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
     let mut folders: Vec<_> = entries.filter(|path| path.is_dir()).collect();
     folders.sort();

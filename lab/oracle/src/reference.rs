@@ -43,8 +43,7 @@ use tartan_api::label::{LabelSelector, Operator, Requirement};
 use tartan_api::object::PolicyObject;
 use tartan_api::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};
 use tartan_model::{Cidr, Name, NodeName, ObjectName, PodName};
-
-use crate::Labels;
+use tartan_selector::Labels;
 
 pub use tiers::{verdict, verdict_of_call, verdict_of_end};
 

@@ -14,7 +14,7 @@ use tartan_policy::{Engine, Selector};
 const NAMESPACES: u32 = 100;
 
 /// An endpoint of this number.
-pub(crate) fn endpoint(number: u32, local: bool) -> Endpoint {
+pub fn endpoint(number: u32, local: bool) -> Endpoint {
     let labels = [("app", format!("a{}", number % 997)), ("role", format!("r{}", number % 10_007))];
     let v4 = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 0, 0, 0)) + number);
     let v6 = Ipv6Addr::from(u128::from(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0)) + u128::from(number));
@@ -32,7 +32,7 @@ pub(crate) fn endpoint(number: u32, local: bool) -> Endpoint {
 }
 
 /// Pods of an app of a namespace may be reached by those of a role in all namespaces that share a common label.
-pub(crate) fn policy(number: u32) -> Policy {
+pub fn policy(number: u32) -> Policy {
     let namespace = format!("ns{}", number % NAMESPACES);
     let subject = format!("projectcalico.org/namespace == '{namespace}' && app == 'a{}'", number % 997);
     let from = format!("pcns.shared == 'yes' && role == 'r{}'", number % 10_007);
@@ -59,7 +59,7 @@ pub(crate) fn policy(number: u32) -> Policy {
 }
 
 /// An engine that knows so many of both; 100 of the endpoints are local.
-pub(crate) fn filled(endpoints: u32, policies: u32) -> Engine<u32> {
+pub fn filled(endpoints: u32, policies: u32) -> Engine<u32> {
     let mut engine = Engine::default();
     let shared: BTreeMap<_, _> = [("shared".to_owned(), "yes".to_owned())].into();
     for number in 0..NAMESPACES {

@@ -49,7 +49,7 @@ pub(super) fn objects(dice: &mut Dice, has_hosts: bool) -> Vec<PolicyObject> {
 }
 
 /// Made by way of what is written of it, so that it is nothing that cannot be.
-pub(crate) fn object(
+pub fn object(
     kind: PolicyObjectKind,
     namespace: Option<&str>,
     name: &str,

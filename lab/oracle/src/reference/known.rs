@@ -7,10 +7,10 @@ use tartan_api::calico::{HostEndpoint, ObjectSelector, ServiceAccountMatch};
 use tartan_api::label::{self, texts};
 use tartan_api::object::PolicyObject;
 use tartan_model::{Cidr, Name, ObjectName};
+use tartan_selector::Labels;
 use tartan_selector::Selector;
 
 use super::{Cluster, NamedPort, Pod, number_of};
-use crate::Labels;
 
 /// Something with labels, which are its own and those that Calico adds.
 pub(super) struct Known {

@@ -1,5 +1,4 @@
 //! What random policies say. Only what reading YAML could give as well.
-#![allow(dead_code, reason = "not every test draws a rule alone")]
 
 use proptest::prelude::*;
 use tartan_api::label::{LabelKey, LabelSelector, LabelValue, Operator, Requirement};
@@ -11,12 +10,12 @@ use tartan_model::{Cidr, Family};
 use super::{Dice, FAMILIES, LABELS, PORT_NAMES, PORTS, VALUES, address, dice, place, protocol};
 
 /// A rule for what pods receive.
-pub(crate) fn ingress_rule() -> impl Strategy<Value = IngressRule> {
+pub fn ingress_rule() -> impl Strategy<Value = IngressRule> {
     dice().prop_map(|mut dice| ingress(&mut dice))
 }
 
 /// A rule for what pods send.
-pub(crate) fn egress_rule() -> impl Strategy<Value = EgressRule> {
+pub fn egress_rule() -> impl Strategy<Value = EgressRule> {
     dice().prop_map(|mut dice| egress(&mut dice))
 }
 

@@ -15,12 +15,12 @@ use tartan_api::istio::{
 use tartan_api::object::PolicyObject;
 use tartan_api::policy::Direction;
 use tartan_model::{Cidr, Family, ObjectName, Order, PolicyObjectKind};
-use tartan_policy::reference::Cluster;
 
 use super::objects::{SERVICES, object};
 use super::rules::{calico_rule, selector};
 use super::spec::cidr;
 use super::{ACCOUNTS, Dice, FAMILIES, LABELS, NAMESPACES, PORTS, VALUES, address};
+use crate::reference::Cluster;
 
 const TCP: ProtocolNumber = ProtocolNumber(6);
 const METHODS: [&str; 3] = ["GET", "POST", "DELETE"];

@@ -1,12 +1,11 @@
 //! Random clusters and flows: few addresses, labels and ports, so that they meet.
 //!
 //! A cluster and a flow are drawn apart and fit each other always, so that one cluster can be asked many flows.
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
 
 mod calls;
-pub(crate) mod objects;
+pub mod objects;
 mod rules;
-pub(crate) mod spec;
+pub mod spec;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,18 +15,19 @@ use tartan_api::call::HttpRequest;
 use tartan_api::meta::{Annotations, ObjectMeta};
 use tartan_api::policy::{NetworkPolicy, PolicyKind, PolicyVersion, Protocol};
 use tartan_model::{Family, Name, NodeName, ObjectName};
-use tartan_policy::reference::{Cluster, Flow, NAMESPACE_NAME, NamedPort, Pod};
 
-pub(crate) const NAMESPACES: [&str; 3] = ["x", "y", "z"];
-pub(crate) const NODES: [&str; 2] = ["n1", "n2"];
+use crate::reference::{Cluster, Flow, NAMESPACE_NAME, NamedPort, Pod};
+
+pub const NAMESPACES: [&str; 3] = ["x", "y", "z"];
+pub const NODES: [&str; 2] = ["n1", "n2"];
 /// Labels of pods and of namespaces alike; one of them is what only namespaces should be known by.
-pub(crate) const LABELS: [&str; 3] = ["app", "tier", NAMESPACE_NAME];
+pub const LABELS: [&str; 3] = ["app", "tier", NAMESPACE_NAME];
 /// The same as namespaces are called, so that a pod can try to pass for one.
-pub(crate) const VALUES: [&str; 3] = ["x", "y", "z"];
-pub(crate) const PORT_NAMES: [&str; 2] = ["web", "dns"];
-pub(crate) const PORTS: [u16; 6] = [1, 53, 80, 81, 82, 65535];
+pub const VALUES: [&str; 3] = ["x", "y", "z"];
+pub const PORT_NAMES: [&str; 2] = ["web", "dns"];
+pub const PORTS: [u16; 6] = [1, 53, 80, 81, 82, 65535];
 /// Where most clients call from: a port of which no rule knows more than that it is none of [`PORTS`].
-pub(crate) const CLIENT_PORT: u16 = 40_000;
+pub const CLIENT_PORT: u16 = 40_000;
 /// Types and codes of ICMP: the echo requests of both families first.
 const MESSAGES: [(u8, u8); 4] = [(8, 0), (128, 0), (8, 1), (13, 0)];
 /// Service accounts of each namespace.
@@ -41,59 +41,56 @@ const DICE: std::ops::Range<usize> = 600..2000;
 
 /// Dice thrown beforehand, so that a failing case shrinks; when they run out each shows 0.
 #[derive(Debug, Clone)]
-pub(crate) struct Dice(std::vec::IntoIter<u8>);
+pub struct Dice(std::vec::IntoIter<u8>);
 
 impl Dice {
     /// One of `sides` numbers from 0.
-    pub(crate) fn roll(&mut self, sides: u8) -> u8 {
+    pub fn roll(&mut self, sides: u8) -> u8 {
         self.0.next().unwrap_or(0) % sides
     }
 
     /// Once in so many times.
-    pub(crate) fn is_one_in(&mut self, times: u8) -> bool {
+    pub fn is_one_in(&mut self, times: u8) -> bool {
         self.roll(times) == times - 1
     }
 
-    pub(crate) fn pick<T: Clone>(&mut self, of: &[T]) -> T {
+    pub fn pick<T: Clone>(&mut self, of: &[T]) -> T {
         let sides = u8::try_from(of.len()).unwrap();
         of.get(usize::from(self.roll(sides))).unwrap().clone()
     }
 
     /// Fewer than `end` of something.
-    pub(crate) fn some<T>(&mut self, end: u8, mut one: impl FnMut(&mut Dice) -> T) -> Vec<T> {
+    pub fn some<T>(&mut self, end: u8, mut one: impl FnMut(&mut Dice) -> T) -> Vec<T> {
         (0..self.roll(end)).map(|_| one(self)).collect()
     }
 }
 
-pub(crate) fn dice() -> impl Strategy<Value = Dice> {
+pub fn dice() -> impl Strategy<Value = Dice> {
     prop::collection::vec(any::<u8>(), DICE).prop_map(|rolls| Dice(rolls.into_iter()))
 }
 
 /// A cluster of at most nine pods on two nodes, with policies of all languages.
-pub(crate) fn cluster() -> impl Strategy<Value = Cluster> {
+pub fn cluster() -> impl Strategy<Value = Cluster> {
     dice().prop_map(|mut dice| roll_cluster(&mut dice, true))
 }
 
 /// The same without host endpoints.
-#[allow(dead_code, reason = "for those who send packets through the nodes that they talk to")]
-pub(crate) fn without_hosts() -> impl Strategy<Value = Cluster> {
+pub fn without_hosts() -> impl Strategy<Value = Cluster> {
     dice().prop_map(|mut dice| roll_cluster(&mut dice, false))
 }
 
 /// The same with a service mesh: some pods have proxies, and policies of Calico and Istio ask about calls.
-#[allow(dead_code, reason = "for those who ask about calls")]
-pub(crate) fn cluster_with_calls() -> impl Strategy<Value = Cluster> {
+pub fn cluster_with_calls() -> impl Strategy<Value = Cluster> {
     (cluster(), dice()).prop_map(|(cluster, mut dice)| calls::with_mesh(cluster, &mut dice))
 }
 
 /// A call in a connection: what is asked for if it is one of HTTP, and whom the client's certificate names.
-#[allow(dead_code, reason = "for those who ask about calls")]
-pub(crate) fn call() -> impl Strategy<Value = (Option<HttpRequest>, Option<ObjectName>)> {
+pub fn call() -> impl Strategy<Value = (Option<HttpRequest>, Option<ObjectName>)> {
     prop::collection::vec(any::<u8>(), 9).prop_map(|rolls| calls::call(&mut Dice(rolls.into_iter())))
 }
 
 /// A flow between any two addresses of one family.
-pub(crate) fn flow() -> impl Strategy<Value = Flow> {
+pub fn flow() -> impl Strategy<Value = Flow> {
     prop::collection::vec(any::<u8>(), 9).prop_map(|rolls| roll_flow(&mut Dice(rolls.into_iter())))
 }
 
@@ -179,12 +176,12 @@ fn named_port(dice: &mut Dice) -> NamedPort {
 }
 
 /// TCP more often than others.
-pub(crate) fn protocol(dice: &mut Dice) -> Protocol {
+pub fn protocol(dice: &mut Dice) -> Protocol {
     dice.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp, Protocol::Sctp])
 }
 
 /// 10.0.0.0/28 and fd00::/124 with something outside.
-pub(crate) fn address(family: Family, at: u8) -> IpAddr {
+pub fn address(family: Family, at: u8) -> IpAddr {
     match family {
         Family::Ipv4 => Ipv4Addr::new(10, 0, 0, at).into(),
         Family::Ipv6 => Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, at.into()).into(),
@@ -192,7 +189,7 @@ pub(crate) fn address(family: Family, at: u8) -> IpAddr {
 }
 
 /// A place that ranges begin at and flows come from and go to, mostly a pod.
-pub(crate) fn place(dice: &mut Dice) -> u8 {
+pub fn place(dice: &mut Dice) -> u8 {
     if dice.is_one_in(3) { dice.pick(&PLACES) } else { 1 + dice.roll(9) }
 }
 

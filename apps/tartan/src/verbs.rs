@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tartan_api::VERSION;
-use tartan_api::explain::{Explain, Explanation, Party, ProtocolNumber, Verdict};
+use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::flannel;
 use tartan_api::mesh::MeshStatus;
 use tartan_api::object::{Object, ObjectKind};
@@ -18,7 +18,7 @@ use tartan_api::rpc::{Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{
     Applied, BgpRouteRow, DeniedConnection, DeniedRow, EndingConnection, IpamRow, Left, Status,
 };
-use tartan_model::{Cidr, Family, Name, NameError, NetworkName};
+use tartan_model::{Cidr, Family, Name, NameError, NetworkName, ProtocolNumber};
 
 use crate::args::{BgpVerb, Check, Cli, ExplainArgs, ImportVerb, NodeVerb, PolicyVerb, Shared, Verb};
 use crate::ask::{Agent, knows_no_services};

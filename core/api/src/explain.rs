@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-pub use tartan_model::{Direction as Side, Verdict};
+pub use tartan_model::{Direction as Side, ProtocolNumber, Verdict};
 use tartan_model::{Family, Name, NodeName, Path, PodName};
 use thiserror::Error;
 
@@ -25,12 +25,6 @@ pub enum PartyError {
     /// A port that there is not.
     #[error("{text:?} is not a port: write 1 to 65535 after the colon")]
     Port {
-        /// What was given.
-        text: String,
-    },
-    /// A protocol that there is not.
-    #[error("{text:?} is not a protocol: write tcp, udp, sctp, icmp or a number from 0 to 255")]
-    Protocol {
         /// What was given.
         text: String,
     },
@@ -56,10 +50,6 @@ pub struct Target {
     /// Its port.
     pub port: Option<u16>,
 }
-
-/// A protocol above IP, by its name or number (IANA).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProtocolNumber(pub u8);
 
 /// What is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,41 +217,6 @@ impl fmt::Display for Party {
             Party::Address(address) => address.fmt(f),
             Party::Node(node) => write!(f, "node {node}"),
             Party::Pod(pod) => write!(f, "pod {pod}"),
-        }
-    }
-}
-
-const PROTOCOLS: [(&str, u8); 5] = [("tcp", 6), ("udp", 17), ("sctp", 132), ("icmp", 1), ("icmpv6", 58)];
-
-impl FromStr for ProtocolNumber {
-    type Err = PartyError;
-    fn from_str(text: &str) -> Result<ProtocolNumber, PartyError> {
-        let named = PROTOCOLS.iter().find(|(name, _)| text.eq_ignore_ascii_case(name));
-        let number = named.map(|(_, number)| *number).or_else(|| text.parse().ok());
-        number
-            .map(ProtocolNumber)
-            .ok_or_else(|| PartyError::Protocol { text: text.chars().take(80).collect() })
-    }
-}
-
-impl ProtocolNumber {
-    /// Its name, or else its number.
-    pub fn word(self) -> String {
-        let named = PROTOCOLS.iter().find(|(_, number)| *number == self.0);
-        named.map_or_else(|| self.0.to_string(), |(name, _)| (*name).into())
-    }
-
-    /// Whether its packets have ports.
-    pub fn has_ports(self) -> bool {
-        [6, 17, 132].contains(&self.0)
-    }
-}
-
-impl fmt::Display for ProtocolNumber {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match PROTOCOLS.iter().find(|(_, number)| *number == self.0) {
-            Some((name, _)) => f.write_str(name),
-            None => write!(f, "protocol {}", self.0),
         }
     }
 }

@@ -10,10 +10,10 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use serde_json::Value;
-use tartan_model::{Cidr, Family, Mtu, NetworkName, Pool, PoolError, Vni};
+use tartan_model::{Cidr, Encryption, Family, Mtu, NetworkName, Pool, PoolError, Vni};
 use thiserror::Error;
 
-use crate::network::{API_VERSION, Encryption, MtuChoice};
+use crate::network::{API_VERSION, MtuChoice};
 use backend::Backend;
 use keys::Keys;
 

@@ -1,21 +1,22 @@
 //! ClusterNetwork: one object that says what the network is, the same on every node.
 
-mod encryption;
 mod preset;
+mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{
-    AddressError, Attachment, Cidr, Family, Mtu, NetworkName, NotServed, Path, Pool, PoolAccess, Port, Vni,
+    AddressError, Attachment, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, Path, Pool, PoolAccess,
+    Port, Vni,
 };
 use thiserror::Error;
 
 pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
 use crate::calico::ObjectSelector;
-pub use encryption::{Encryption, Transport};
 pub use preset::Preset;
+pub use transport::Transport;
 
 /// The API version of the objects that Tartan defines.
 pub const API_VERSION: &str = "tartan.dev/v1alpha1";

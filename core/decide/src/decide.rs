@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use tartan_api::network::{Encryption, Network};
+use tartan_api::network::Network;
 use tartan_model::{
-    Attachment, AttachmentKey, Cidr, Endpoint, Family, IfName, InterfaceAddress, Mac, Mtu, NetworkName, Node,
-    NodeId, Path, Port,
+    Attachment, AttachmentKey, Cidr, Encryption, Endpoint, Family, IfName, InterfaceAddress, Mac, Mtu,
+    NetworkName, Node, NodeId, Path, Port,
 };
 use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 

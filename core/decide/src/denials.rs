@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tartan_api::call::HttpRequest;
-use tartan_api::explain::{ProtocolNumber, RuleName};
+use tartan_api::explain::RuleName;
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
 use tartan_dataplane::Denial;
-use tartan_model::{Direction, IfName, NodeName, PodName, Verdict};
+use tartan_model::{Direction, IfName, NodeName, PodName, ProtocolNumber, Verdict};
 use tartan_policy::form::Action;
 
 use crate::aliases::Aliases;

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::explain::ProtocolNumber;
 use tartan_api::verb::{End, EndingConnection, GraphEdge, LintRow, VerdictChange};
 use tartan_dataplane::Connection;
-use tartan_model::{Cidr, Direction, Family, Verdict};
+use tartan_model::{Cidr, Direction, Family, ProtocolNumber, Verdict};
 use tartan_policy::analysis::{
     Party, differences_beside_open_ports, edges, groups_left_out, lint, unmatched, words,
 };

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use tartan_api::calico::{FailsafePort, FelixSpec};
-use tartan_api::explain::ProtocolNumber;
-use tartan_api::network::{Encryption, Network};
+use tartan_api::network::Network;
 use tartan_api::object::PolicyObject;
 use tartan_dataplane::policy::{Direction, Open};
-use tartan_model::{Cidr, Family, Node, NodeName, ObjectName, PolicyObjectKind};
+use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, PolicyObjectKind, ProtocolNumber};
 use tartan_policy::explain::Flow;
 
 use crate::World;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use tartan_api::network::Encryption;
 use tartan_api::object::ObjectKind;
-use tartan_model::{Attachment, KNOWN_KINDS, Node, PolicyObjectKind};
+use tartan_model::{Attachment, Encryption, KNOWN_KINDS, Node, PolicyObjectKind};
 use tartan_policy::Remark;
 
 use crate::objects::ENFORCED;

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use tartan_api::network::Encryption;
-use tartan_model::{Cidr, Family, Mac, Mtu, Node, NodeId, Path, PublicKey};
+use tartan_model::{Cidr, Encryption, Family, Mac, Mtu, Node, NodeId, Path, PublicKey};
 use tartan_paths::SelectedPath;
 
 use crate::World;

@@ -1,7 +1,6 @@
 //! What a node brings into its handshakes.
 
-use tartan_api::network::Encryption;
-use tartan_model::NodeId;
+use tartan_model::{Encryption, NodeId};
 use zeroize::Zeroizing;
 
 use crate::exchange::{Channel, Credentials};

@@ -5,8 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
-use tartan_model::{NodeId, PublicKey};
+use tartan_model::{Encryption, NodeId, PublicKey};
 
 use crate::Moment;
 use crate::config::Config;

@@ -1,7 +1,6 @@
 //! What nodes tell each other in sealed messages: an [`Offer`] in messages 3 and 4, and [`Report`]s after that.
 
-use tartan_api::network::Encryption;
-use tartan_model::{Cipher, NodeId};
+use tartan_model::{Cipher, Encryption, NodeId};
 use zeroize::Zeroizing;
 
 use crate::keys::{Ciphers, ESP_WINDOW, SLEEVE_WINDOW};

@@ -8,8 +8,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
-use tartan_model::PublicKey;
+use tartan_model::{Encryption, PublicKey};
 
 use crate::Moment;
 use crate::dial::Dial;

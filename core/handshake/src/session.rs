@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
+use tartan_model::Encryption;
 
 use crate::Moment;
 use crate::exchange::Channel;

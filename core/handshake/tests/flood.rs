@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{
     Ciphers, Config, Engine, Identity, Moment, Output, PasswordFile, PasswordKeys, PeerConfig,
 };
-use tartan_model::NodeId;
+use tartan_model::{Encryption, NodeId};
 
 const STRANGERS: u32 = 10_000;
 /// Where a call has its id and, with a cluster's name of 7 letters, its cookie.

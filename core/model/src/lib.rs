@@ -5,6 +5,7 @@
 mod address;
 mod bandwidth;
 mod container;
+mod encryption;
 mod host_port;
 mod name;
 mod names;
@@ -12,6 +13,7 @@ mod node;
 mod order;
 mod policy_object;
 mod pool;
+mod protocol;
 mod sleeve;
 mod uplink;
 mod verdict;
@@ -19,6 +21,7 @@ mod verdict;
 pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, Vni};
 pub use bandwidth::{Bandwidth, RateLimit};
 pub use container::{Container, MAX_NAMES, Runtime};
+pub use encryption::Encryption;
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
 pub use name::{
     ContainerId, IfName, ListName, Name, NameError, NetworkName, NodeId, NodeName, ObjectName, PodName,
@@ -33,6 +36,7 @@ pub use policy_object::PolicyObjectKind;
 pub use pool::{
     MAX_RESERVATIONS, MIN_BLOCK_ADDRESSES, MIN_POOL_ADDRESSES, Pool, PoolAccess, PoolError, Reservation,
 };
+pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use sleeve::{Cipher, NoPublicKey, PublicKey, SleeveEnd};
 pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
 pub use verdict::{Direction, Judgement, Stage, Verdict};

@@ -8,9 +8,8 @@ use tartan_api::calico::{
     CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, ServiceAccountMatch,
 };
 use tartan_api::call::CallMatch;
-use tartan_api::explain::ProtocolNumber;
 use tartan_api::policy::{Direction as Type, Ports as WrittenPorts};
-use tartan_model::{Cidr, Direction, Family, Name, ObjectName, Order};
+use tartan_model::{Cidr, Direction, Family, Name, ObjectName, Order, ProtocolNumber};
 
 use crate::Selector;
 use crate::call::without_escapes;

@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{
     Ciphers, Config, Engine, FIRST_BYTE, Identity, Output, PasswordFile, PasswordKeys, PeerConfig,
 };
-use tartan_model::NodeId;
+use tartan_model::{Encryption, NodeId};
 
 use crate::bgp::choices::Choices;
 

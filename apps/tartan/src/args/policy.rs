@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use tartan_api::call::HttpRequest;
-use tartan_api::explain::{Party, ProtocolNumber, Target};
-use tartan_model::{Name, PodName};
+use tartan_api::explain::{Party, Target};
+use tartan_model::{Name, PodName, ProtocolNumber};
 
 use crate::lab::OneFamily;
 

@@ -7,9 +7,9 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tartan_api::network::{ApiVersion, ClusterNetwork, Encryption, Kind, Metadata, Preset, Spec};
+use tartan_api::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Preset, Spec};
 use tartan_api::object::{from_yaml, options};
-use tartan_model::{NetworkName, UplinkChoice};
+use tartan_model::{Encryption, NetworkName, UplinkChoice};
 
 use super::template::fill_in;
 use crate::output::{Output, json, print, say};

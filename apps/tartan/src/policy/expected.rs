@@ -6,9 +6,9 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 use tartan_api::call::HttpRequest;
-use tartan_api::explain::{Explain, ProtocolNumber, RuleName, Target, Verdict};
+use tartan_api::explain::{Explain, RuleName, Target, Verdict};
 use tartan_api::object;
-use tartan_model::Family;
+use tartan_model::{Family, ProtocolNumber};
 
 use crate::args::icmp;
 use crate::files::{self, BadInput};

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use tartan_api::network::{Encryption, Network, Vxlan};
+use tartan_api::network::{Network, Vxlan};
 use tartan_kernel::dropping_input_chains;
+use tartan_model::Encryption;
 
 use super::MESH_PORT;
 

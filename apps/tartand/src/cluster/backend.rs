@@ -10,13 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
 use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::explain::ProtocolNumber;
 use tartan_api::mesh::MeshStatus;
 use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{Action, ConditionRow, Left, LeftBlock};
 use tartan_decide::{Claim, Loan, Update};
-use tartan_model::{AttachmentKey, Cidr, NetworkName, Node, NodeId};
+use tartan_model::{AttachmentKey, Cidr, NetworkName, Node, NodeId, ProtocolNumber};
 use thiserror::Error;
 
 pub use tartan_gossip::Note as ClusterNote;

@@ -1,7 +1,6 @@
 //! Conditions of the sleeve and of encryption.
 
-use tartan_api::network::Encryption;
-use tartan_model::{NodeId, Path};
+use tartan_model::{Encryption, NodeId, Path};
 use tartan_probe::Health;
 
 use crate::query::View;

@@ -6,12 +6,11 @@ use std::mem;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
 use tartan_decide::{SleevePeer, SleeveSetup};
 use tartan_handshake::{
     Config, Counters, Engine, Failure, Moment, Output, PasswordKeys, PeerConfig, Protection, TrialReport,
 };
-use tartan_model::{Cipher, Mtu, NodeId, PathFault, PublicKey};
+use tartan_model::{Cipher, Encryption, Mtu, NodeId, PathFault, PublicKey};
 use tartan_tunnel::{Event, TunnelPeer};
 
 use crate::tunnel::PeerStatus;

@@ -17,11 +17,10 @@ use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_api::network::Encryption;
 use tartan_dataplane::{Row, Rows};
 use tartan_decide::{PathState, Scope, Seal, SleeveSetup, Update, World};
 use tartan_handshake::Failure;
-use tartan_model::{Cipher, IfName, NodeId, Path};
+use tartan_model::{Cipher, Encryption, IfName, NodeId, Path};
 
 pub use backend::{
     PasswordTrial, PeerStatus, TunnelBackend, TunnelCounters, TunnelEvent, TunnelSink, TunnelStatus,

@@ -6,12 +6,11 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tartan_api::network::Encryption;
 use tartan_api::rpc::FailureCode;
 use tartan_decide::SleeveSetup;
 use tartan_handshake::{ClusterId, Config, Identity, Moment, PasswordFile};
 use tartan_io_tunnel::Tunnel;
-use tartan_model::{Cipher, NodeId, Port, SleeveEnd};
+use tartan_model::{Cipher, Encryption, NodeId, Port, SleeveEnd};
 use tartan_tunnel::Event;
 use tracing::{error, info, warn};
 

@@ -2,12 +2,11 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
-use tartan_model::Cidr;
+use tartan_model::{Cidr, ProtocolNumber};
 
 use super::check::Checked;
 use super::form::net;
 use super::{Resource, kind};
-use crate::explain::ProtocolNumber;
 
 kind!(FelixConfigurationKind { FelixConfiguration });
 kind!(KubeControllersConfigurationKind { KubeControllersConfiguration });

@@ -4,10 +4,9 @@ use std::net::IpAddr;
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
-use tartan_model::{AddressError, Cidr, Family, InterfaceAddress};
+use tartan_model::{AddressError, Cidr, Family, InterfaceAddress, ProtocolNumber};
 
 use super::ValueError;
-use crate::explain::ProtocolNumber;
 use crate::label::shorten;
 use crate::policy::Ports;
 use crate::written::NumberOrText;

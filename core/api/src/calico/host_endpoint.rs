@@ -4,12 +4,11 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize};
-use tartan_model::{IfName, Name, NameError};
+use tartan_model::{IfName, Name, NameError, ProtocolNumber};
 
 use super::check::{Checked, Mistake};
 use super::form::protocol;
 use super::{Resource, ValueError, kind};
-use crate::explain::ProtocolNumber;
 use crate::kubernetes::NamedPort;
 use crate::meta::nullable;
 use crate::policy::Protocol;

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use tartan_model::{Cidr, Family, Name, ObjectName};
+use tartan_model::{Cidr, Family, Name, ObjectName, ProtocolNumber};
 use tartan_selector::Selector;
 
 use super::ObjectSelector;
 use super::check::Mistake;
 use super::form::{ip_version, nets, ports, protocol};
-use crate::explain::ProtocolNumber;
 use crate::meta::nullable;
 use crate::policy::{Direction, MAX_RULES, Ports};
 use crate::written::unless_empty;

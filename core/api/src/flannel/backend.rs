@@ -1,10 +1,10 @@
 //! Flannel's backends, and which paths they are here.
 
-use tartan_model::{Mtu, Vni};
+use tartan_model::{Encryption, Mtu, Vni};
 
 use super::keys::Keys;
 use super::{FlannelError, Word, mtu};
-use crate::network::{Encryption, VXLAN_PORT};
+use crate::network::VXLAN_PORT;
 
 /// What VXLAN takes of each packet in flannel, whatever the family.
 const OVERHEAD: u64 = 50;

@@ -3,11 +3,10 @@
 use insta::assert_snapshot;
 use proptest::prelude::*;
 use tartan_api::network::{
-    ApiVersion, ClusterNetwork, EgressToNode, Encryption, Fabric, Kind, Metadata, MtuChoice, Preset, Spec,
-    Vxlan,
+    ApiVersion, ClusterNetwork, EgressToNode, Fabric, Kind, Metadata, MtuChoice, Preset, Spec, Vxlan,
 };
 use tartan_api::object::{MAX_OBJECTS, MAX_TEXT, Object, parse};
-use tartan_model::{Attachment, Mtu, Path, Pool};
+use tartan_model::{Attachment, Encryption, Mtu, Path, Pool};
 
 const HEAD: &str = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
 

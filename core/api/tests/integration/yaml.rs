@@ -3,8 +3,9 @@
 use serde_json::json;
 use tartan_api::istio::AuthorizationPolicy;
 use tartan_api::kubernetes::Pod;
-use tartan_api::network::{ClusterNetwork, Encryption, MtuChoice};
+use tartan_api::network::{ClusterNetwork, MtuChoice};
 use tartan_api::object::{Object, PolicyObject, from_yaml, parse};
+use tartan_model::Encryption;
 
 const NETWORK: &str =
     "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\nspec:\n";

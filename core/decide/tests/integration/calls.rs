@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tartan_api::call::HttpRequest;
-use tartan_api::explain::{Explain, Explanation, Layer, Party, ProtocolNumber, Verdict};
+use tartan_api::explain::{Explain, Explanation, Layer, Party, Verdict};
 use tartan_api::kubernetes::PodObject;
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
@@ -15,7 +15,8 @@ use tartan_decide::{
     World,
 };
 use tartan_model::{
-    AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, PolicyObjectKind, Uplink,
+    AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, PolicyObjectKind,
+    ProtocolNumber, Uplink,
 };
 
 const WEB: &str = "10.244.1.10";

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::explain::{Explain, Explanation, ProtocolNumber, Verdict};
+use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::{Element, ElementValue, Link, Row};
@@ -15,7 +15,7 @@ use tartan_decide::{
 };
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
-    NetworkName, NodeId, Port, Protocol, Runtime, Uplink,
+    NetworkName, NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
 };
 
 use crate::facts::node;

@@ -10,15 +10,15 @@ use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::istio::PROXY_LABEL;
 use tartan_api::kubernetes::{NamespaceObject, PodObject};
 use tartan_api::label::Labels;
-use tartan_api::network::{ClusterNetwork, Encryption, Network, Transport, VxlanDriver};
+use tartan_api::network::{ClusterNetwork, Network, Transport, VxlanDriver};
 use tartan_api::object::{Object, parse};
 use tartan_decide::{
     AddressRequest, Attach, Choice, Description, EgressRules, Loan, Reservation, Scope, Seal, Update, World,
 };
 use tartan_model::{
-    AttachmentKey, Bandwidth, Cidr, Cipher, Container, Family, HostPort, InterfaceAddress, Mac, Mtu,
-    NetnsPlace, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey, RateLimit,
-    Runtime, SleeveEnd, Uplink,
+    AttachmentKey, Bandwidth, Cidr, Cipher, Container, Encryption, Family, HostPort, InterfaceAddress, Mac,
+    Mtu, NetnsPlace, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey,
+    RateLimit, Runtime, SleeveEnd, Uplink,
 };
 use tartan_paths::PathState;
 

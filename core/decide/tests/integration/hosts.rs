@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tartan_api::explain::{Explain, Explanation, ProtocolNumber, Verdict};
+use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, Open, PolicyRow, Stage};
 use tartan_decide::{Choice, Scope, Update, Ways, World, lower};
-use tartan_model::{Family, IfName, NetworkName, NodeId};
+use tartan_model::{Family, IfName, NetworkName, NodeId, ProtocolNumber};
 
 use crate::facts::{THIS, block, id, name, networks, node, uplink, world};
 

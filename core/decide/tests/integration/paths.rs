@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::explain::{Explain, Explanation, Party, ProtocolNumber};
+use tartan_api::explain::{Explain, Explanation, Party};
 use tartan_api::network::Network;
 use tartan_api::object::{Object, parse};
 use tartan_api::verb::{PeerRow, RouteRow};
 use tartan_decide::{Probed, Scope, Seal, Update, Ways, World};
 use tartan_model::{
     AttachmentKey, Cidr, Cipher, Family, Mtu, NetworkName, NoUplink, Node, NodeId, Path, PathFault,
-    PublicKey, SleeveEnd, Uplink,
+    ProtocolNumber, PublicKey, SleeveEnd, Uplink,
 };
 use tartan_paths::PathState;
 

@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{
     Ciphers, ClusterId, Config, Engine, Identity, Moment, Output, PasswordFile, PasswordKeys, PeerConfig,
     Protection,
 };
-use tartan_model::NodeId;
+use tartan_model::{Encryption, NodeId};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -12,8 +12,8 @@ mod strangers;
 
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{Failure, Protection};
+use tartan_model::Encryption;
 
 use cluster::{Cluster, FAIR, SECOND, SILENCE, STORM, id, passwords};
 

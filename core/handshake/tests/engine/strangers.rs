@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{Engine, Failure, Output, PeerConfig, Protection};
+use tartan_model::Encryption;
 
 use crate::cluster::{Cluster, SECOND, address, id, identity};
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_api::explain::{ProtocolNumber, RuleName};
+use tartan_api::explain::RuleName;
 use tartan_api::verb::{GraphEdge, LintRow, PartyGroup, VerdictChange};
+use tartan_model::ProtocolNumber;
 
 use super::spans::first_port;
 use super::{Change, Edge, Finding, Words};

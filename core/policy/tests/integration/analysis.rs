@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use tartan_api::explain::{Explain, Party, ProtocolNumber, Verdict};
+use tartan_api::explain::{Explain, Party, Verdict};
 use tartan_api::object::{Object, parse};
-use tartan_model::Family;
+use tartan_model::{Family, ProtocolNumber};
 use tartan_policy::analysis::{
     AskedEnds, Change, Edge, Finding, Site, Survey, UnknownParty, differences, edges, lint, words,
 };

@@ -7,14 +7,13 @@ use tartan_api::calico::{
     CalicoPolicySpec, CalicoRule, HttpMatch, HttpPath, RuleAction, ServiceAccountMatch,
 };
 use tartan_api::call::HttpRequest;
-use tartan_api::explain::ProtocolNumber;
 use tartan_api::istio::{
     AuthorizationAction, AuthorizationRule, AuthorizationSpec, Operation, PROXY_LABEL, ROOT_NAMESPACE,
     Source, TargetRef,
 };
 use tartan_api::object::PolicyObject;
 use tartan_api::policy::Direction;
-use tartan_model::{Cidr, Family, ObjectName, Order, PolicyObjectKind};
+use tartan_model::{Cidr, Family, ObjectName, Order, PolicyObjectKind, ProtocolNumber};
 
 use super::objects::{SERVICES, object};
 use super::rules::{calico_rule, selector};

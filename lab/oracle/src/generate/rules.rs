@@ -3,9 +3,8 @@
 use tartan_api::calico::{
     CalicoRule, EntityRule, HttpMatch, IcmpMatch, ObjectSelector, RuleAction, ServiceAccountMatch,
 };
-use tartan_api::explain::ProtocolNumber;
 use tartan_api::policy::{Direction, Ports};
-use tartan_model::Cidr;
+use tartan_model::{Cidr, ProtocolNumber};
 
 use super::objects::SERVICES;
 use super::spec::cidr;

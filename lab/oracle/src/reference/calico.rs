@@ -3,11 +3,10 @@
 use std::net::IpAddr;
 
 use tartan_api::calico::{CalicoRule, EntityRule, IcmpMatch, RuleAction};
-use tartan_api::explain::ProtocolNumber;
 use tartan_api::object::PolicyObject;
 use tartan_api::policy::Ports;
 use tartan_api::service::Service;
-use tartan_model::{Cidr, Family, Name, ObjectName};
+use tartan_model::{Cidr, Family, Name, ObjectName, ProtocolNumber};
 
 use super::known::{Heritage, Known, calls};
 use super::{Call, Cluster, Flow, number_of, request};

@@ -5,9 +5,8 @@ use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{Config, Engine, FIRST_BYTE, Output, PeerConfig};
-use tartan_model::NodeId;
+use tartan_model::{Encryption, NodeId};
 
 use crate::large_mesh::ready;
 

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::env;
 
 use proptest::prelude::*;
-use tartan_api::explain::{Explain, Explanation, Party, ProtocolNumber, Verdict};
+use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::policy::Protocol;
 use tartan_api::rpc::Request;
-use tartan_model::Family;
+use tartan_model::{Family, ProtocolNumber};
 use tartan_oracle::cases::Probe;
 use tartan_oracle::generate::{self, CLIENT_PORT};
 use tartan_oracle::reference::{Flow, verdict};

@@ -6,11 +6,10 @@ use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_api::network::Encryption;
 use tartan_handshake::{
     Ciphers, ClusterId, Config, Engine, Identity, Output, PasswordFile, PasswordKeys, PeerConfig,
 };
-use tartan_model::NodeId;
+use tartan_model::{Encryption, NodeId};
 use tartan_scenarios::{Lab, Place, inside, outside_address};
 use tartan_store::{Sqlite, cluster_id};
 

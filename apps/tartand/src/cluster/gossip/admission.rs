@@ -6,10 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tartan_api::network::Encryption;
 use tartan_gossip::{MeshId, Sealer};
 use tartan_handshake::{Ciphers, Config, Engine, Identity, Moment, Output, PasswordKeys, PeerConfig};
-use tartan_model::{NodeId, PublicKey};
+use tartan_model::{Encryption, NodeId, PublicKey};
 use zeroize::Zeroizing;
 
 /// How long a newcomer may take, and how many there may be at a time.

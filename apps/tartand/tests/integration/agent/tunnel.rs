@@ -1,10 +1,9 @@
 //! The sleeve and encryption: what the agent orders, and what it puts into the kernel.
 
-use tartan_api::network::Encryption;
 use tartan_dataplane::{Key, Link, LinkKind, Row, XfrmKey};
 use tartan_decide::PathState;
 use tartan_handshake::{Agreement, DirectionKeys, PeerKeys, Protection};
-use tartan_model::{Cipher, IfName, Mac, Mtu, NodeId, PathFault, PublicKey, SleeveEnd};
+use tartan_model::{Cipher, Encryption, IfName, Mac, Mtu, NodeId, PathFault, PublicKey, SleeveEnd};
 use tartan_sim::{MemoryCluster, TestAgent};
 use tartand::tunnel::{PeerStatus, TunnelEvent, TunnelStatus};
 

@@ -1,47 +1,9 @@
-//! Whether traffic between nodes is encrypted.
+//! The settings of a ClusterNetwork that are stored under a separate key, because release 0.1.0 would reject them.
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{NotServed, Path};
+use tartan_model::{Encryption, Path};
 
 use super::{Network, Spec};
-
-/// Whether traffic between nodes is encrypted. Of two networks the stricter value holds, which is the greater one.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", try_from = "Written")]
-pub enum Encryption {
-    /// It is not.
-    #[default]
-    Off,
-    /// It is with every node that can; with others it is not.
-    Preferred,
-    /// It is, and what cannot be encrypted is dropped.
-    Required,
-}
-
-/// YAML 1.1 reads a bare `off` as a boolean (yaml.org/type/bool.html), and so does kubectl.
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "expected off, preferred or required")]
-enum Written {
-    Flag(bool),
-    Word(String),
-}
-
-impl TryFrom<Written> for Encryption {
-    type Error = NotServed;
-    fn try_from(written: Written) -> Result<Encryption, NotServed> {
-        let word = match &written {
-            Written::Flag(false) => "off",
-            Written::Flag(true) => "true",
-            Written::Word(word) => word,
-        };
-        match word {
-            "off" => Ok(Encryption::Off),
-            "preferred" => Ok(Encryption::Preferred),
-            "required" => Ok(Encryption::Required),
-            _ => Err(NotServed::new("encryption", word, "off, preferred and required")),
-        }
-    }
-}
 
 /// What release 0.1.0 would refuse in a ClusterNetwork. Where agents of that release may read the network, this is kept beside it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,21 +65,6 @@ mod tests {
 
     fn spec(text: serde_json::Value) -> Spec {
         serde_json::from_value(text).unwrap()
-    }
-
-    #[test]
-    fn off_is_also_a_boolean() {
-        for (written, is) in [
-            (json!("off"), Some(Encryption::Off)),
-            (json!(false), Some(Encryption::Off)),
-            (json!("preferred"), Some(Encryption::Preferred)),
-            (json!("required"), Some(Encryption::Required)),
-            (json!(true), None),
-            (json!("on"), None),
-        ] {
-            assert_eq!(serde_json::from_value(written.clone()).ok(), is, "{written}");
-        }
-        assert!(Encryption::Off < Encryption::Preferred && Encryption::Preferred < Encryption::Required);
     }
 
     #[test]

@@ -1,0 +1,65 @@
+//! The `encryption` setting of a network.
+
+use serde::{Deserialize, Serialize};
+
+use crate::NotServed;
+
+/// Whether traffic between nodes is encrypted. Values are ordered by strictness; with several networks the strictest applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", try_from = "Written")]
+pub enum Encryption {
+    /// Traffic is not encrypted.
+    #[default]
+    Off,
+    /// Traffic is encrypted with peers that support it, and sent unencrypted to other peers.
+    Preferred,
+    /// Traffic that cannot be encrypted is dropped.
+    Required,
+}
+
+/// YAML 1.1 reads a bare `off` as a boolean (yaml.org/type/bool.html), and so does kubectl.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected off, preferred or required")]
+enum Written {
+    Flag(bool),
+    Word(String),
+}
+
+impl TryFrom<Written> for Encryption {
+    type Error = NotServed;
+    fn try_from(written: Written) -> Result<Encryption, NotServed> {
+        let word = match &written {
+            Written::Flag(false) => "off",
+            Written::Flag(true) => "true",
+            Written::Word(word) => word,
+        };
+        match word {
+            "off" => Ok(Encryption::Off),
+            "preferred" => Ok(Encryption::Preferred),
+            "required" => Ok(Encryption::Required),
+            _ => Err(NotServed::new("encryption", word, "off, preferred and required")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn off_is_also_a_boolean() {
+        for (written, is) in [
+            (json!("off"), Some(Encryption::Off)),
+            (json!(false), Some(Encryption::Off)),
+            (json!("preferred"), Some(Encryption::Preferred)),
+            (json!("required"), Some(Encryption::Required)),
+            (json!(true), None),
+            (json!("on"), None),
+        ] {
+            assert_eq!(serde_json::from_value(written.clone()).ok(), is, "{written}");
+        }
+        assert!(Encryption::Off < Encryption::Preferred && Encryption::Preferred < Encryption::Required);
+    }
+}

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use tartan_api::label::LabelChange;
-use tartan_api::object::ObjectKind;
 use tartan_model::{AddressError, Cidr, Name, NetworkName, NodeName};
+use tartan_objects::label::LabelChange;
+use tartan_objects::object::ObjectKind;
 
 use crate::kubectl::Kubectl;
 use crate::kubernetes::{CreateNetwork, InstallCni, Manifest, ServeMetrics};

@@ -14,9 +14,9 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
 use tartan_api::VERSION;
-use tartan_api::object::ObjectKind;
 use tartan_api::rpc::Request;
 use tartan_kernel::{Kernel, Marks, netns};
+use tartan_objects::object::ObjectKind;
 use tartan_rpc::RpcError;
 
 use crate::ask::Agent;

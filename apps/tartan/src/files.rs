@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-use tartan_api::object::Object;
+use tartan_objects::object::Object;
 use thiserror::Error;
 
 use crate::manifest::{self, Manifest, Reading};

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_saphyr::{Error, Location, Spanned};
-use tartan_api::object;
+use tartan_objects::object;
 
 /// Part of a file that can be parsed by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]

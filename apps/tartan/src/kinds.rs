@@ -1,6 +1,6 @@
 //! Kinds that Tartan does not read, but must not skip in silence: misspelled ones, and policies of other products.
 
-use tartan_api::object::ObjectKind;
+use tartan_objects::object::ObjectKind;
 
 const USE_CLUSTER_POLICY: &str = "write it as a ClusterNetworkPolicy (policy.networking.k8s.io/v1alpha2)";
 const USE_POLICY: &str =

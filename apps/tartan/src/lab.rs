@@ -7,11 +7,11 @@ mod show;
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
-use tartan_api::label::LabelChange;
 use tartan_model::{Cidr, Family, Name, NetworkName, PodName};
 use tartan_netlab::matrix::Protocol;
 use tartan_netlab::names::{LabName, LabNode, LabelError};
 use tartan_netlab::router;
+use tartan_objects::label::LabelChange;
 
 use fault::FaultVerb;
 pub(crate) use run::run;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use tartan_api::calico::{self, Remark};
-use tartan_api::meta::Source;
-use tartan_api::object::{
+use tartan_model::Name;
+use tartan_objects::calico::{self, Remark};
+use tartan_objects::meta::Source;
+use tartan_objects::object::{
     self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind, PolicyObject,
 };
-use tartan_model::Name;
 
 use crate::ask::SERVICE;
 use crate::items::{self, Part};

@@ -5,12 +5,12 @@ use std::fmt::Write;
 use anyhow::Result;
 use serde::Serialize;
 use serde_json::json;
-use tartan_api::calico::CalicoNode;
-use tartan_api::label::{LabelChange, Labels};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, NodeRow};
 use tartan_model::NodeName;
+use tartan_objects::calico::CalicoNode;
+use tartan_objects::label::{LabelChange, Labels};
+use tartan_objects::object::{Object, ObjectKind};
 
 use crate::ask::Agent;
 use crate::usage::Usage;

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use tartan_api::explain::{Explain, RuleName, Verdict};
-use tartan_api::object::Object;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{GraphEdge, LintRow, Plan};
+use tartan_objects::object::Object;
 use tartan_policy::analysis::{
     Finding, MOST_GROUPS, Site, differences, edges as edges_of, groups_left_out, lint as lint_of, unmatched,
     words as words_of,

@@ -8,13 +8,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use tartan_api::calico::{AsNumber, BgpConfigurationSpec, BgpPeer, BgpPeerSpec, GLOBAL, PeerAddress};
-use tartan_api::network::{Bgp, BgpRole, Network};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::Request;
-use tartan_api::secret::{FOLDER, SecretKeyRef};
 use tartan_api::verb::{BgpPeerRow, NodeRow};
 use tartan_model::{Cidr, Family, InterfaceAddress, NodeName};
+use tartan_objects::calico::{AsNumber, BgpConfigurationSpec, BgpPeer, BgpPeerSpec, GLOBAL, PeerAddress};
+use tartan_objects::network::{Bgp, BgpRole, Network};
+use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::secret::{FOLDER, SecretKeyRef};
 
 use crate::args::RouterSoftware;
 use crate::ask::Agent;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use tartan_api::secret;
+use tartan_objects::secret;
 
 /// Keys of the agent's configuration whose values are shown. Of every other only its name is.
 const SHOWN: [&str; 18] = [

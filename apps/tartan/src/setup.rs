@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use tartan_api::mesh::MeshStatus;
-use tartan_api::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Preset, Spec};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, ConditionRow, Status};
 use tartan_model::{Cidr, Pool};
+use tartan_objects::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Preset, Spec};
+use tartan_objects::object::{Object, ObjectKind};
 
 use crate::args::{Init, Join, SetupPlaces, Shared};
 use crate::ask::Agent;

@@ -1,6 +1,6 @@
 //! Errors in how a command was typed, and a parser that several commands share.
 
-use tartan_api::network::Preset;
+use tartan_objects::network::Preset;
 use thiserror::Error;
 
 /// Words that do not go together; told like any other wrong usage.

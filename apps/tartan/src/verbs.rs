@@ -11,14 +11,14 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tartan_api::VERSION;
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
-use tartan_api::flannel;
 use tartan_api::mesh::MeshStatus;
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{
     Applied, BgpRouteRow, DeniedConnection, DeniedRow, EndingConnection, IpamRow, Left, Status,
 };
 use tartan_model::{Cidr, Family, Name, NameError, NetworkName, ProtocolNumber};
+use tartan_objects::flannel;
+use tartan_objects::object::{Object, ObjectKind};
 
 use crate::args::{BgpVerb, Check, Cli, ExplainArgs, ImportVerb, NodeVerb, PolicyVerb, Shared, Verb};
 use crate::ask::{Agent, knows_no_services};

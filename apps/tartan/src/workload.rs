@@ -2,12 +2,12 @@
 
 use serde::Deserialize;
 use serde_saphyr::Error;
-use tartan_api::kubernetes::{Container, CoreVersion, InitContainer, Pod, PodKind, PodSpec};
-use tartan_api::label::Labels;
-use tartan_api::meta::ObjectMeta;
-use tartan_api::object;
-use tartan_api::policy::Parts;
 use tartan_model::Name;
+use tartan_objects::core_v1::{Container, CoreVersion, InitContainer, Pod, PodKind, PodSpec};
+use tartan_objects::label::Labels;
+use tartan_objects::meta::ObjectMeta;
+use tartan_objects::object;
+use tartan_objects::policy::Parts;
 
 /// The kinds whose objects have a template of pods.
 const KINDS: [&str; 7] =

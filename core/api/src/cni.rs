@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tartan_model::{Family, InterfaceAddress, ListName, NetworkName};
+use tartan_objects::meta::nullable;
 use thiserror::Error;
 
 use crate::capability::{BandwidthEntry, PortMapping};
-use crate::meta::nullable;
 pub use crate::prev::{Dns, Listed, PrevError, PrevResult};
 pub use crate::request::{Add, Added, AddedIp, AddedRoute, Check, Del, Gc, Interface};
 

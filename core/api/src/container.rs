@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use tartan_model::{Cidr, ContainerId, Family, MAX_NAMES, Name, NameError, PodName};
+use tartan_objects::label::{LabelError, LabelKey, LabelValue, shorten};
 use thiserror::Error;
 
 use crate::cni::MAX_LABELS;
-use crate::label::{LabelError, LabelKey, LabelValue, shorten};
 
 /// The addresses at which each node answers questions for containers' names, one a family: link-local (RFC 3927) and unique
 /// local (RFC 4193).

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tartan_model::{
     Cidr, ContainerId, Family, HostPort, IfName, InterfaceAddress, Mac, NameError, Port, Protocol,
 };
+use tartan_objects::meta::nullable;
 
 use crate::cni::Added;
-use crate::meta::nullable;
 
 /// The type of every answer.
 pub const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.1+json";

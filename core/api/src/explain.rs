@@ -9,9 +9,9 @@ pub use tartan_model::{Direction as Side, ProtocolNumber, Verdict};
 use tartan_model::{Family, Name, NodeName, Path, PodName};
 use thiserror::Error;
 
-use crate::call::HttpRequest;
-use crate::meta::{Source, default_namespace};
 use crate::route::RouteRow;
+use tartan_objects::call::HttpRequest;
+use tartan_objects::meta::{Source, default_namespace};
 
 /// A text that names nobody.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -11,11 +11,11 @@ use tartan_model::{
     AttachmentKey, Bandwidth, Container, ContainerId, HostPort, IfName, MAX_HOST_PORTS, Mac, NameError,
     NetworkName, Port, Protocol, Runtime,
 };
+use tartan_objects::meta::nullable;
 use thiserror::Error;
 
 use crate::cni::{Add, Added};
 use crate::container::{OptionError, option_labels, pod_named, valid_names};
-use crate::meta::nullable;
 use crate::rpc::SOCKET;
 
 /// The driver's name in podman: that of the plugin's file.

@@ -1,12 +1,12 @@
 //! The agent's socket: one request and one answer a connection, each a line of JSON.
 
 use serde::{Deserialize, Serialize};
+use tartan_model::{Cidr, NetworkName, NodeName};
+use tartan_objects::object::{Object, ObjectKind};
 use thiserror::Error;
 
 use crate::explain::Explain;
-use crate::object::{Object, ObjectKind};
 use crate::request::{Add, Check, Del, Gc};
-use tartan_model::{Cidr, NetworkName, NodeName};
 
 /// Where the agent listens unless told otherwise.
 pub const SOCKET: &str = "/run/tartan/tartand.sock";

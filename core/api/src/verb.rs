@@ -11,8 +11,8 @@ use tartan_model::{
 pub use crate::bgp::{BgpPeerRow, BgpRouteRow};
 use crate::explain::{RuleName, Side};
 pub use crate::forecast::{End, EndingConnection, GraphEdge, LintRow, PartyGroup, VerdictChange};
-use crate::object::ObjectKind;
 pub use crate::route::{NextHopRow, RouteRow};
+use tartan_objects::object::ObjectKind;
 
 /// `tartan status`: this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_api::label::texts;
-use tartan_api::network::Network;
 use tartan_model::{AttachmentKey, Cidr, Container, Endpoint, Family, NetworkName, Runtime};
+use tartan_objects::label::texts;
+use tartan_objects::network::Network;
 
 use crate::fact::dirty;
 use crate::request::Candidates;

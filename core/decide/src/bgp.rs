@@ -10,13 +10,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU8;
 use std::time::Duration;
 
-use tartan_api::calico::{BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
-use tartan_api::network::{Bgp, BgpRole, BgpRouter, Network};
-use tartan_api::secret::SecretKeyRef;
 use tartan_bgp::bfd::{Timing, Watch};
 use tartan_bgp::{AnyCommunity, Asn, PeerConfig, Role, SpeakerConfig};
 use tartan_dataplane::{NextHop, NextHops, Route};
 use tartan_model::{Cidr, Encryption, Family, InterfaceAddress, Mtu, Node, NodeId, Pool};
+use tartan_objects::calico::{BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
+use tartan_objects::network::{Bgp, BgpRole, BgpRouter, Network};
+use tartan_objects::secret::SecretKeyRef;
 use tartan_rib::Bounds;
 
 use crate::lower::learned_route;

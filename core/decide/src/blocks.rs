@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tartan_api::network::Network;
 use tartan_ipam::{BlockAddresses, BlockCount};
 use tartan_model::{Cidr, Family, NetworkName, NodeId, Pool, PoolAccess};
+use tartan_objects::network::Network;
 use thiserror::Error;
 
 use crate::request::Candidates;

@@ -3,11 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use tartan_api::call::HttpRequest;
-use tartan_api::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
-use tartan_api::label::Labels;
 use tartan_dataplane::Connection;
 use tartan_model::{AttachmentKey, Endpoint, ObjectName, PodName};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
+use tartan_objects::label::Labels;
 use tartan_policy::call::Certificate;
 use tartan_policy::calls::Calls;
 use tartan_policy::explain::{Flow, Step};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::network::VxlanDriver;
 use tartan_dataplane::policy::PolicyRow;
 use tartan_model::{Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Vni};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::network::VxlanDriver;
 use tartan_paths::{RejectedPath, SelectedPath};
 
 use crate::{Condition, EgressRules, Loan};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use tartan_api::calico::IpPool;
-use tartan_api::network::Network;
 use tartan_model::{Cidr, InterfaceAddress, NetworkName, Path, Pool, Vni};
+use tartan_objects::calico::IpPool;
+use tartan_objects::network::Network;
 use thiserror::Error;
 
 use crate::World;

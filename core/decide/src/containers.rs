@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_api::container::{NAME_SERVERS, NAMESPACE, name_of};
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::network::Network;
 use tartan_model::{
     AttachmentKey, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Name, NetnsPlace, NetworkName,
     NodeId, PodName, Pool, PoolAccess, Port,
 };
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::network::Network;
 
 use crate::fact::dirty;
 use crate::lower::pod_address;

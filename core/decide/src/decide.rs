@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use tartan_api::network::Network;
 use tartan_model::{
     Attachment, AttachmentKey, Cidr, Encryption, Endpoint, Family, IfName, InterfaceAddress, Mac, Mtu,
     NetworkName, Node, NodeId, Path, Port,
 };
+use tartan_objects::network::Network;
 use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 
 use crate::lower::{GATEWAY_IPV4, GATEWAY_IPV6, has_loopback_ports, host_mac};

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tartan_api::call::HttpRequest;
 use tartan_api::explain::RuleName;
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
 use tartan_dataplane::Denial;
 use tartan_model::{Direction, IfName, NodeName, PodName, ProtocolNumber, Verdict};
+use tartan_objects::call::HttpRequest;
 use tartan_policy::form::Action;
 
 use crate::aliases::Aliases;

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use tartan_api::network::Network;
 use tartan_model::{Cidr, Family};
+use tartan_objects::network::Network;
 
 use crate::{Condition, World};
 

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::explain::{Explain, Party};
-use tartan_api::network::Network;
 use tartan_model::{Endpoint, Family, HostPort, PodName};
+use tartan_objects::network::Network;
 
 use crate::{Condition, Phase, Unexplained, World};
 

@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_api::call::HttpRequest;
 use tartan_api::explain::{Explain, Explanation, Layer, Party, Place, RuleName, Step};
-use tartan_api::meta::Annotations;
-use tartan_api::network::Network;
-use tartan_api::object::PolicyObject;
 use tartan_api::verb::RouteRow;
 use tartan_model::{
     Cidr, Direction, Family, Mtu, NetworkName, Node, NodeId, NodeName, ObjectName, Path, PodName, PolicyName,
     Verdict,
 };
+use tartan_objects::call::HttpRequest;
+use tartan_objects::meta::Annotations;
+use tartan_objects::network::Network;
+use tartan_objects::object::PolicyObject;
 use tartan_policy::call::{Call, Certificate, HttpCall};
 use tartan_policy::explain::{self as walked, Flow};
 use tartan_policy::form::{Action, Kind, PolicyId};

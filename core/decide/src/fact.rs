@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tartan_api::calico::{
-    self, BgpConfiguration, BgpFilter, CalicoNode, IpPool, IpReservation, IpamConfiguration,
-};
 use tartan_api::container::network_command;
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::kubernetes::{NamespaceObject, PodObject};
-use tartan_api::label::Labels;
-use tartan_api::network::{EgressToNode, Network, Transport};
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::NetworkPolicy;
-use tartan_api::service::Backend;
 use tartan_ipam::IpamError;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
     NetnsPlace, NetworkName, NoUplink, Node, NodeId, ObjectName, Path, PathFault, PodName, PolicyName,
     PolicyObjectKind, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
+use tartan_objects::calico::{
+    self, BgpConfiguration, BgpFilter, CalicoNode, IpPool, IpReservation, IpamConfiguration,
+};
+use tartan_objects::core_v1::{NamespaceObject, PodObject};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::label::Labels;
+use tartan_objects::network::{EgressToNode, Network, Transport};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::NetworkPolicy;
+use tartan_objects::service::Backend;
 use tartan_paths::PathState;
 use thiserror::Error;
 

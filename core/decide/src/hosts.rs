@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::calico::{HostEndpointSpec, HostInterface};
-use tartan_api::endpoint::selectable;
-use tartan_api::label::Labels;
-use tartan_api::object::PolicyObject;
 use tartan_dataplane::policy as rows;
 use tartan_dataplane::policy::{Direction, Judgement, Open, PolicyRow, Stage};
 use tartan_model::{IfName, Name, Node, NodeId, NodeName, ObjectName, PolicyObjectKind};
+use tartan_objects::calico::{HostEndpointSpec, HostInterface};
+use tartan_objects::endpoint::selectable;
+use tartan_objects::label::Labels;
+use tartan_objects::object::PolicyObject;
 use tartan_policy::form::Endpoint;
 use tartan_policy::{DEFAULT_ALLOW, HostIdentity, host_endpoint};
 

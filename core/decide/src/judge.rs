@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::istio::has_proxy;
-use tartan_api::kubernetes::{NamedPort as WrittenPort, PodObject};
-use tartan_api::label::{Labels, texts};
-use tartan_api::network::Network;
 use tartan_dataplane::policy as rows;
 use tartan_model::{Attachment, AttachmentKey, Endpoint, Name, NetworkName, NodeId, PodName, PolicyName};
+use tartan_objects::core_v1::{NamedPort as WrittenPort, PodObject};
+use tartan_objects::istio::has_proxy;
+use tartan_objects::label::{Labels, texts};
+use tartan_objects::network::Network;
 use tartan_policy::form::{Direction, Endpoint as Known, NamedPort};
 use tartan_policy::{Changes, Engine, PeerTier, Rulebook};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_api::network::Network;
 use tartan_model::{KNOWN_KINDS, Mac, NetworkName, NoUplink, Node, NodeId, Path, Uplink};
+use tartan_objects::network::Network;
 use tartan_paths::PathState;
 
 use crate::fact::dirty;

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
-use tartan_api::network::VxlanDriver;
 use tartan_dataplane::Scope as AddressScope;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{
@@ -15,6 +14,7 @@ use tartan_dataplane::{
     Route, RouteKind, Row, Ruleset, Sysctl, SysctlKey,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
+use tartan_objects::network::VxlanDriver;
 use tartan_paths::SelectedPath;
 
 use crate::segment::vxlan_port;

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::endpoint::{PublishedEndpoint, selectable};
-use tartan_api::kubernetes::{NamedPort, NamespaceObject, PodObject};
-use tartan_api::label::Labels;
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::NetworkPolicy;
 use tartan_model::{
     AttachmentKey, Cidr, Endpoint, Name, NetworkName, NodeId, ObjectName, PodName, PolicyName,
     PolicyObjectKind, ServiceAccountName,
 };
+use tartan_objects::core_v1::{NamedPort, NamespaceObject, PodObject};
+use tartan_objects::endpoint::{PublishedEndpoint, selectable};
+use tartan_objects::label::Labels;
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::NetworkPolicy;
 
 use crate::containers::{count_names, other_names};
 use crate::fact::dirty;

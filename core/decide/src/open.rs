@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use tartan_api::calico::{FailsafePort, FelixSpec};
-use tartan_api::network::Network;
-use tartan_api::object::PolicyObject;
 use tartan_dataplane::policy::{Direction, Open};
 use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, PolicyObjectKind, ProtocolNumber};
+use tartan_objects::calico::{FailsafePort, FelixSpec};
+use tartan_objects::network::Network;
+use tartan_objects::object::PolicyObject;
 use tartan_policy::explain::Flow;
 
 use crate::World;

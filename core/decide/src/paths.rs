@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use tartan_api::network::Network;
 use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, NetworkName, Node, NodeId, Path, PathFault};
+use tartan_objects::network::Network;
 use tartan_paths::{Carrier, PathSelection, PathState, Payload, Reason, SelectedPath, path_mtu};
 
 use crate::{PeerRoutes, RetriedPath, World};

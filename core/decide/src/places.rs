@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_api::network::Network;
 use tartan_dataplane::policy::{Direction, Open, Stage};
 use tartan_model::{Family, NodeId};
+use tartan_objects::network::Network;
 use tartan_policy::analysis::AskedEnds;
 use tartan_policy::explain::Flow;
 use tartan_policy::form::Policy;

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tartan_api::calico::{
+use tartan_model::{Cidr, Name, NetworkName, Path, Pool};
+use tartan_objects::calico::{
     GLOBAL, IpPool, IpPoolSpec, IpReservation, IpamConfiguration, IpamConfigurationSpec, ReservedRange,
 };
-use tartan_api::network::{Network, PoolOptions};
-use tartan_model::{Cidr, Name, NetworkName, Path, Pool};
+use tartan_objects::network::{Network, PoolOptions};
 
 use crate::fact::dirty;
 use crate::{Condition, Conflict, Effects, Scope, World};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_api::network::Network;
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mtu, Node, Path};
+use tartan_objects::network::Network;
 use tartan_paths::SelectedPath;
 use tartan_probe::ProbeTarget;
 

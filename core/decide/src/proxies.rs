@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
 
-use tartan_api::istio::has_proxy;
-use tartan_api::network::Network;
 use tartan_model::{AttachmentKey, Cidr, Endpoint, InterfaceAddress};
+use tartan_objects::istio::has_proxy;
+use tartan_objects::network::Network;
 use tartan_policy::Touched;
 use tartan_policy::form::Endpoint as Known;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use tartan_api::object::ObjectKind;
 use tartan_model::{Attachment, Encryption, KNOWN_KINDS, Node, PolicyObjectKind};
+use tartan_objects::object::ObjectKind;
 use tartan_policy::Remark;
 
 use crate::objects::ENFORCED;

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use tartan_api::cni::{Added, AddedIp, AddedRoute, Interface};
-use tartan_api::network::Network;
 use tartan_api::verb::{
     DeniedRow, EndpointRow, IpamRow, NetworkStatus, NextHopRow, NodeRow, PeerHealth, PeerRow,
     RejectedPathRow, RouteRow, UplinkStatus,
 };
 use tartan_dataplane::{NextHop, Route, Row, Rows};
 use tartan_model::{Cidr, Endpoint, Family, IfName, NetworkName, Node, NodeId, Path, PodName};
+use tartan_objects::network::Network;
 
 use crate::containers::other_names;
 use crate::lower::{host_mac, pod_address, routes_of};

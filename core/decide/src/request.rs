@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::calico::{AddressAnnotations, ObjectSelector};
-use tartan_api::label::texts;
-use tartan_api::network::Network;
 use tartan_model::{Cidr, Family, Name, NetworkName, NoUplink, PodName, Pool, PoolAccess, Runtime};
+use tartan_objects::calico::{AddressAnnotations, ObjectSelector};
+use tartan_objects::label::texts;
+use tartan_objects::network::Network;
 
 use crate::fact::dirty;
 use crate::{Attach, Condition, Effects, Loan, Refused, Scope, World};

@@ -9,10 +9,10 @@ mod loans;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::network::{Network, VxlanDriver};
 use tartan_dataplane::DatapathSetup;
 use tartan_model::{AttachmentKey, Cidr, Endpoint, Family, IfName, Mac, Node, NodeId, Path, PodName, Vni};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::network::{Network, VxlanDriver};
 use tartan_paths::{PathSelection, vxlan_device};
 
 use crate::{Condition, PeerStations, Phase, Scope, SegmentChoice, World};

@@ -5,16 +5,16 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::kubernetes::{NamedPort, NamespaceObject, PodObject};
-use tartan_api::label::Labels;
-use tartan_api::network::{EgressToNode, MtuChoice, Network, Transport};
-use tartan_api::policy::NetworkPolicy;
 use tartan_ipam::BlockAddresses;
 use tartan_model::{
     AttachmentKey, Cidr, Endpoint, Family, KNOWN_KINDS, ListName, Mac, Mtu, Name, NetworkName, NoUplink,
     Node, NodeId, NodeName, Path, PodName, PolicyName, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
+use tartan_objects::core_v1::{NamedPort, NamespaceObject, PodObject};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::label::Labels;
+use tartan_objects::network::{EgressToNode, MtuChoice, Network, Transport};
+use tartan_objects::policy::NetworkPolicy;
 use tartan_paths::PathState;
 use tartan_policy::{IdentityId, PeerSetId};
 

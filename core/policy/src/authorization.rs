@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tartan_api::call::{CallMatch, Pattern, TextMatch};
-use tartan_api::istio::{
+use tartan_model::{Name, ObjectName, Order};
+use tartan_objects::call::{CallMatch, Pattern, TextMatch};
+use tartan_objects::istio::{
     AuthorizationAction, AuthorizationRule, AuthorizationSpec, HBONE, ISTIO, Operation, PROXY_LABEL,
     PROXY_PORTS, ROOT_NAMESPACE, Source, TRUST_DOMAIN, TargetRef,
 };
-use tartan_model::{Name, ObjectName, Order};
 
 use crate::Selector;
 use crate::call::without_escapes;

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tartan_api::calico::{
+use tartan_model::{Cidr, Direction, Family, Name, ObjectName, Order, ProtocolNumber};
+use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, EntityRule, IcmpMatch, ObjectSelector, ProfileSpec, ServiceAccountMatch,
 };
-use tartan_api::call::CallMatch;
-use tartan_api::policy::{Direction as Type, Ports as WrittenPorts};
-use tartan_model::{Cidr, Direction, Family, Name, ObjectName, Order, ProtocolNumber};
+use tartan_objects::call::CallMatch;
+use tartan_objects::policy::{Direction as Type, Ports as WrittenPorts};
 
 use crate::Selector;
 use crate::call::without_escapes;

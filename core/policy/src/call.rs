@@ -2,8 +2,8 @@
 
 mod path;
 
-use tartan_api::call::{CallMatch, HttpRequest, Pattern, TextMatch};
 use tartan_model::ObjectName;
+use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
 
 use crate::form::Action;
 

@@ -3,7 +3,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use tartan_api::call::CallMatch;
+use tartan_objects::call::CallMatch;
 
 use crate::Selector;
 use crate::call::{Call, Certificate, fits, in_words};

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use tartan_api::calico::RuleAction;
-use tartan_api::cluster_policy::{
+use tartan_model::Order;
+use tartan_objects::calico::RuleAction;
+use tartan_objects::cluster_policy::{
     ClusterPeer, ClusterPolicySpec, ClusterProtocol, ClusterRule, ClusterSubject, ClusterTier,
 };
-use tartan_model::Order;
 
 use crate::Selector;
 use crate::form::{Action, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic};

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tartan_api::calico::RuleAction;
-use tartan_api::call::CallMatch;
-use tartan_api::label::Labels;
 use tartan_model::{Cidr, Family, Name, ObjectName, Order, PolicyObjectKind};
 pub use tartan_model::{Direction, Judgement, Stage, Verdict};
+use tartan_objects::calico::RuleAction;
+use tartan_objects::call::CallMatch;
+use tartan_objects::label::Labels;
 
 use crate::Selector;
 use crate::labels::{BACKENDS, POOLS};

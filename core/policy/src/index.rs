@@ -357,7 +357,7 @@ fn needs(selector: &Selector, count: &impl Fn(&Need) -> usize) -> Option<Vec<Nee
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on stops")]
 mod tests {
-    use tartan_api::endpoint::selectable;
+    use tartan_objects::endpoint::selectable;
 
     use super::*;
 

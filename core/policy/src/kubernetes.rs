@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_api::label::{LabelSelector, Operator, Requirement};
-use tartan_api::policy::{Direction as Type, Peer, PolicyPort, PolicySpec, Ports as WrittenPorts};
 use tartan_model::{Name, Order};
+use tartan_objects::label::{LabelSelector, Operator, Requirement};
+use tartan_objects::policy::{Direction as Type, Peer, PolicyPort, PolicySpec, Ports as WrittenPorts};
 
 use crate::Selector;
 use crate::form::{Action, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic};

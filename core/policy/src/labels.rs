@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use tartan_api::label;
 use tartan_model::Name;
+use tartan_objects::label;
 
 use crate::{Labels, Selector};
 

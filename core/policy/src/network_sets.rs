@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::label::Labels;
 use tartan_model::{Name, ObjectName, PolicyObjectKind};
+use tartan_objects::label::Labels;
 
 use crate::Selector;
 use crate::form::NamedPort;

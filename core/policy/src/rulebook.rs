@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use tartan_api::calico::{RuleAction, StagedAction, TierSpec};
-use tartan_api::label::Labels;
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::NetworkPolicy;
-use tartan_api::service::Backend;
 use tartan_model::{Name, ObjectName, PolicyName, PolicyObjectKind};
+use tartan_objects::calico::{RuleAction, StagedAction, TierSpec};
+use tartan_objects::label::Labels;
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::NetworkPolicy;
+use tartan_objects::service::Backend;
 
 use self::distinctions::Distinctions;
 use self::objects::{in_force, network_set, services_of, takes_effect, tier_of};

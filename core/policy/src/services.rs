@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tartan_api::policy::Protocol;
-use tartan_api::service::{Backend, ServicePort, ServiceSpec};
 use tartan_model::{Cidr, ObjectName};
+use tartan_objects::policy::Protocol;
+use tartan_objects::service::{Backend, ServicePort, ServiceSpec};
 
 use crate::Selector;
 use crate::form::{PortSet, Ports, Remote, Traffic};

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use tartan_api::istio::{GATEWAY_NAME, HBONE, MANAGED, USE_WAYPOINT, WAYPOINT_NAMESPACE};
-use tartan_api::label::{LabelValue, Labels};
 use tartan_model::{Name, ObjectName, Order};
+use tartan_objects::istio::{GATEWAY_NAME, HBONE, MANAGED, USE_WAYPOINT, WAYPOINT_NAMESPACE};
+use tartan_objects::label::{LabelValue, Labels};
 
 use crate::Selector;
 use crate::form::{Action, Kind, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, TCP, Tier, Traffic};
@@ -113,7 +113,7 @@ pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
 mod tests {
     use std::collections::BTreeMap;
 
-    use tartan_api::endpoint::selectable;
+    use tartan_objects::endpoint::selectable;
 
     use super::*;
     use crate::labels::EndpointLabels;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
-use tartan_api::endpoint::selectable;
-use tartan_api::label::{LabelChange, Labels};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Applied;
 use tartan_model::{Name, PodName};
+use tartan_objects::endpoint::selectable;
+use tartan_objects::label::{LabelChange, Labels};
+use tartan_objects::object::{Object, ObjectKind};
 
 use crate::agent;
 use crate::error::Unreachable;

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
-use tartan_api::network::Preset;
-use tartan_api::object::{self, Object, ObjectError};
 use tartan_model::Family;
+use tartan_objects::network::Preset;
+use tartan_objects::object::{self, Object, ObjectError};
 
 use crate::error::Usage;
 

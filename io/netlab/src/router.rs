@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde::{Deserialize, Serialize};
-use tartan_api::network::BgpRouter;
 use tartan_kernel::{Rtnl, netns};
 use tartan_model::{Cidr, Family, InterfaceAddress};
+use tartan_objects::network::BgpRouter;
 
 use crate::down::{end_processes, remove_folder};
 use crate::error::{Usage, gather, require_root};

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, bail};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use tartan_api::object::Object;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Applied;
 use tartan_model::{Family, NetworkName};
+use tartan_objects::object::Object;
 
 use crate::down::{down, namespaces};
 use crate::error::{Interrupted, Usage, require_root};

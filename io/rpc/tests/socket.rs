@@ -114,7 +114,7 @@ fn a_request_over_the_limit_is_refused() {
     let answer = raw(&path, &vec![b' '; MAX_MESSAGE + 2]);
     assert!(answer.contains("longer than 16777216 bytes"), "{answer}");
     let long = Request::Delete {
-        kind: tartan_api::object::ObjectKind::ClusterNetwork,
+        kind: tartan_objects::object::ObjectKind::ClusterNetwork,
         name: "x".repeat(MAX_MESSAGE),
     };
     let error = call(&path, &long, None, SOON).unwrap_err();

@@ -27,8 +27,8 @@ mod tunnel;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tartan_api::endpoint::selectable;
-use tartan_api::object::{Object, ObjectError, parse};
+use tartan_objects::endpoint::selectable;
+use tartan_objects::object::{Object, ObjectError, parse};
 use tartan_policy::form::Endpoint;
 use tartan_policy::{MAX_LENGTH, Rulebook, Selector};
 

@@ -1,6 +1,6 @@
 //! Paths of requests that are to pass for others.
 
-use tartan_api::call::{CallMatch, HttpRequest, Pattern, TextMatch};
+use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
 use tartan_policy::call::{Call, HttpCall, fits};
 use tartan_policy::form::Action;
 

@@ -32,8 +32,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use tartan_api::object::{Object, ObjectKind, parse};
-use tartan_api::policy::Protocol;
+use tartan_objects::object::{Object, ObjectKind, parse};
+use tartan_objects::policy::Protocol;
 
 /// A story.
 #[derive(Debug)]

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use tartan_api::endpoint::selectable;
 use tartan_model::Order;
+use tartan_objects::endpoint::selectable;
 use tartan_policy::form::{
     Action, Endpoint, Kind, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic,
 };

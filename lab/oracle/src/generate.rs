@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use proptest::prelude::*;
-use tartan_api::call::HttpRequest;
-use tartan_api::meta::{Annotations, ObjectMeta};
-use tartan_api::policy::{NetworkPolicy, PolicyKind, PolicyVersion, Protocol};
 use tartan_model::{Family, Name, NodeName, ObjectName};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::meta::{Annotations, ObjectMeta};
+use tartan_objects::policy::{NetworkPolicy, PolicyKind, PolicyVersion, Protocol};
 
 use crate::reference::{Cluster, Flow, NAMESPACE_NAME, NamedPort, Pod};
 

@@ -4,6 +4,7 @@
 //! - [`cases`] reads the scenarios in this crate's `cases` directory, each with its expected verdicts.
 //! - [`generate`] makes random clusters, policies and flows.
 //! - [`crowd`] fills the compiler with many policies and endpoints, for tests of scale.
+#![allow(missing_docs, reason = "many fields of test data only repeat their names")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -38,11 +38,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
-use tartan_api::call::HttpRequest;
-use tartan_api::label::{LabelSelector, Operator, Requirement};
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};
 use tartan_model::{Cidr, Name, NodeName, ObjectName, PodName};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::label::{LabelSelector, Operator, Requirement};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};
 use tartan_selector::Labels;
 
 pub use tiers::{verdict, verdict_of_call, verdict_of_end};

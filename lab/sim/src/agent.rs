@@ -12,13 +12,13 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use tartan_api::cni::{Add, Added, Check, Listed};
-use tartan_api::object::parse;
 use tartan_api::prev::ListedRoute;
 use tartan_api::rpc::{Failure, FailureCode, Leave};
 use tartan_api::verb::{Left, Plan, Status};
 use tartan_dataplane::{Link, Row};
 use tartan_decide::{ProxyAnswer, ProxyQuestion};
 use tartan_model::{AttachmentKey, Bandwidth, InterfaceAddress, NodeId, UplinkChoice};
+use tartan_objects::object::parse;
 use tartand::agent::{Agent, Parts};
 use tartand::cluster::{ClusterBackend, Exit, LeaveRequest};
 use tartand::event::{Event, Inbox};

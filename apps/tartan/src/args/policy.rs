@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use tartan_api::call::HttpRequest;
 use tartan_api::explain::{Party, Target};
 use tartan_model::{Name, PodName, ProtocolNumber};
+use tartan_objects::call::HttpRequest;
 
 use crate::lab::OneFamily;
 

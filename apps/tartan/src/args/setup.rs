@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use tartan_api::network::Preset;
 use tartan_model::Cidr;
+use tartan_objects::network::Preset;
 
 use crate::usage::preset;
 

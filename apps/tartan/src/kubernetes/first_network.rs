@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use serde_json::Value;
-use tartan_api::kube;
-use tartan_api::object::{self, Object, ObjectKind};
 use tartan_kube_incluster::{ApiError, ApiServer, First};
+use tartan_objects::apiserver;
+use tartan_objects::object::{self, Object, ObjectKind};
 
 use crate::output::say;
 use crate::usage::Usage;
@@ -77,7 +77,8 @@ fn create(file: &Path, outage: Duration) -> Result<String> {
 /// Says which settings of the manifest's network the one in the cluster does not have.
 fn difference(wanted: &Value, found: &Value) -> Option<String> {
     // As agents read it, who fill in the same.
-    let found = serde_json::to_value(kube::read(ObjectKind::ClusterNetwork, found.clone()).ok()?).ok()?;
+    let found =
+        serde_json::to_value(apiserver::read(ObjectKind::ClusterNetwork, found.clone()).ok()?).ok()?;
     let found = found.get("spec")?;
     let settings = wanted.get("spec")?.as_object()?.iter();
     let other = settings.filter(|(key, value)| found.get(key.as_str()) != Some(*value));

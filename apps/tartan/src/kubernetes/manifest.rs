@@ -7,9 +7,9 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tartan_api::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Preset, Spec};
-use tartan_api::object::{from_yaml, options};
 use tartan_model::{Encryption, NetworkName, UplinkChoice};
+use tartan_objects::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Preset, Spec};
+use tartan_objects::object::{from_yaml, options};
 
 use super::template::fill_in;
 use crate::output::{Output, json, print, say};
@@ -234,7 +234,7 @@ mod tests {
         let objects = objects(&text.unwrap());
         let find = |kind: &str| objects.iter().find(|object| object["kind"] == kind).unwrap();
         let network = find("ConfigMap")["data"]["network.yaml"].as_str().unwrap();
-        let network = tartan_api::object::parse("network.yaml", network).unwrap().remove(0);
+        let network = tartan_objects::object::parse("network.yaml", network).unwrap().remove(0);
         let spec = &serde_json::to_value(&network).unwrap()["spec"];
         assert_eq!(*spec, json!({"preset": "canal", "vxlan": {"vni": 7, "port": 8472}, "mtu": 1400}));
         let pod = &find("DaemonSet")["spec"]["template"]["spec"];

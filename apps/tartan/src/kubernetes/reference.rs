@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use serde_json::Value;
-use tartan_api::istio::{AuthorizationSpec, Operation, Source};
 use tartan_docs::{assert_generated, documented_fields, in_camel_case, key_table, pages};
+use tartan_objects::istio::{AuthorizationSpec, Operation, Source};
 
 use super::schemas::schemas;
 
@@ -63,11 +63,11 @@ fn keys_of<T: Default + Debug>() -> Vec<String> {
 #[test]
 fn the_tables_of_a_network_are_generated() {
     let tables = [
-        ("key of `spec`", "core/api/src/network.rs", "Spec"),
+        ("key of `spec`", "core/objects/src/network.rs", "Spec"),
         ("key of a pool", "core/model/src/pool.rs", "Written"),
-        ("key of `spec.vxlan`", "core/api/src/network.rs", "Vxlan"),
-        ("key of `spec.bgp`", "core/api/src/bgp.rs", "Bgp"),
-        ("key of a peer in `spec.bgp.peers`", "core/api/src/bgp.rs", "BgpRouter"),
+        ("key of `spec.vxlan`", "core/objects/src/network.rs", "Vxlan"),
+        ("key of `spec.bgp`", "core/objects/src/bgp.rs", "Bgp"),
+        ("key of a peer in `spec.bgp.peers`", "core/objects/src/bgp.rs", "BgpRouter"),
     ];
     let tables = tables.map(|(heading, path, name)| key_table(heading, &documented_fields(path, name)));
     assert_generated("docs/reference/objects.md", "the types of a ClusterNetwork", &tables.join("\n"));

@@ -6,22 +6,24 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tartan_api::calico::{
+use tartan_docs::{blocks, keys_named_by};
+use tartan_model::{AttachmentKey, KNOWN_KINDS, Mtu, Node, Pool, PublicKey, Reservation, SleeveEnd};
+use tartan_objects::apiserver::{
+    AddressBlock, AddressBlockSpec, KubeMeta, NodeEndpoints, NodeState, NodeStateSpec,
+};
+use tartan_objects::calico::{
     BgpConfigurationSpec, BgpFilterSpec, BgpPeerSpec, CalicoPolicySpec, CalicoRule, CommunityMatch,
     EntityRule, FilterOperation, FilterRule, HostEndpointSpec, HttpMatch, IcmpMatch, IpPoolSpec,
     IpReservationSpec, IpamConfigurationSpec, NamedCommunity, NetworkSetSpec, PrefixAdvertisement,
     PrefixLength, ProfileSpec, ServiceAccountMatch, ServiceRange, StagedKubernetesSpec, TierSpec,
 };
-use tartan_api::cluster_policy::ClusterPolicySpec;
-use tartan_api::endpoint::{PublishedEndpoint, selectable};
-use tartan_api::kube::{AddressBlock, AddressBlockSpec, KubeMeta, NodeEndpoints, NodeState, NodeStateSpec};
-use tartan_api::kubernetes::NamedPort;
-use tartan_api::network::{Bgp, BgpRouter, Spec, Vxlan};
-use tartan_api::object::options;
-use tartan_api::policy::{EgressRule, IngressRule, Protocol};
-use tartan_api::secret::{PasswordSource, SecretKeyRef};
-use tartan_docs::{blocks, keys_named_by};
-use tartan_model::{AttachmentKey, KNOWN_KINDS, Mtu, Node, Pool, PublicKey, Reservation, SleeveEnd};
+use tartan_objects::cluster_policy::ClusterPolicySpec;
+use tartan_objects::core_v1::NamedPort;
+use tartan_objects::endpoint::{PublishedEndpoint, selectable};
+use tartan_objects::network::{Bgp, BgpRouter, Spec, Vxlan};
+use tartan_objects::object::options;
+use tartan_objects::policy::{EgressRule, IngressRule, Protocol};
+use tartan_objects::secret::{PasswordSource, SecretKeyRef};
 
 use super::manifest::{CALICO_CRDS, OWN_CRDS};
 

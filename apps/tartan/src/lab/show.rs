@@ -4,7 +4,6 @@ use anyhow::Result;
 use comfy_table::{Table, presets};
 use serde::Serialize;
 use serde_json::json;
-use tartan_api::label::Labels;
 use tartan_model::InterfaceAddress;
 use tartan_netlab::fault::Fault;
 use tartan_netlab::matrix::Matrix;
@@ -12,6 +11,7 @@ use tartan_netlab::names::LabName;
 use tartan_netlab::router::Router;
 use tartan_netlab::state::PodState;
 use tartan_netlab::status::{LabRow, LabStatus, NodeRow, PodRow};
+use tartan_objects::label::Labels;
 
 use crate::output;
 

@@ -1,9 +1,9 @@
 //! Findings about objects that Tartan does not enforce itself.
 
 use serde_json::{Map, Value};
-use tartan_api::istio::ROOT_NAMESPACE;
-use tartan_api::meta::Source;
 use tartan_api::verb::LintRow;
+use tartan_objects::istio::ROOT_NAMESPACE;
+use tartan_objects::meta::Source;
 
 use super::mesh_settings::name;
 use crate::kinds;

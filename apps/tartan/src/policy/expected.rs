@@ -5,10 +5,10 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
-use tartan_api::call::HttpRequest;
 use tartan_api::explain::{Explain, RuleName, Target, Verdict};
-use tartan_api::object;
 use tartan_model::{Family, ProtocolNumber};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::object;
 
 use crate::args::icmp;
 use crate::files::{self, BadInput};

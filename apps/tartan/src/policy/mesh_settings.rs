@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 use tartan_api::explain::{Place, RuleName};
-use tartan_api::meta::Source;
-use tartan_api::object::{self, AliasBudget};
 use tartan_api::verb::LintRow;
+use tartan_objects::meta::Source;
+use tartan_objects::object::{self, AliasBudget};
 
 /// What is wrong with a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

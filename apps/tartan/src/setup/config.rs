@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
-use tartan_api::secret;
+use tartan_objects::secret;
 
 use crate::args::{CONFIG, SetupPlaces, Shared};
 use crate::mesh;

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use tartan_api::network::{Network, Vxlan};
 use tartan_kernel::dropping_input_chains;
 use tartan_model::Encryption;
+use tartan_objects::network::{Network, Vxlan};
 
 use super::MESH_PORT;
 
@@ -105,7 +105,7 @@ pub(super) fn warnings(root: &Path, Ports { senders, what, numbers, has_esp }: &
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::network::ClusterNetwork;
+    use tartan_objects::network::ClusterNetwork;
 
     use super::*;
 

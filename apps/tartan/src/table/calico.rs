@@ -1,10 +1,10 @@
 //! Tables of Calico's objects.
 
-use tartan_api::calico::{
+use tartan_model::{Cidr, PoolAccess};
+use tartan_objects::calico::{
     AsNumber, BgpConfiguration, BgpFilter, BgpPeer, CalicoNode, IpPool, IpReservation, IpamConfiguration,
     ObjectSelector, ReservedRange, TunnelMode,
 };
-use tartan_model::{Cidr, PoolAccess};
 
 use super::fields::{labels, source};
 use super::{Rows, list, some, yes};

@@ -1,8 +1,8 @@
 //! What was refused: a table of what guards counted, one of connections that policies refused, and one of requests.
 
 use tartan_api::explain::RuleName;
-use tartan_api::object::ObjectKind;
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
+use tartan_objects::object::ObjectKind;
 
 use super::{clean, lines, some};
 

@@ -1,7 +1,7 @@
 //! Fields that objects of several kinds have, as they stand in a cell.
 
-use tartan_api::label::{LabelSelector, Labels, Operator, Requirement};
-use tartan_api::meta::Annotations;
+use tartan_objects::label::{LabelSelector, Labels, Operator, Requirement};
+use tartan_objects::meta::Annotations;
 
 use super::some;
 

@@ -1,9 +1,9 @@
 //! Tables of the objects that people write.
 
-use tartan_api::kubernetes::{Namespace, Pod, ServiceAccount};
-use tartan_api::network::{ClusterNetwork, MtuChoice};
-use tartan_api::object::{Object, ObjectKind};
-use tartan_api::policy::{Direction, NetworkPolicy};
+use tartan_objects::core_v1::{Namespace, Pod, ServiceAccount};
+use tartan_objects::network::{ClusterNetwork, MtuChoice};
+use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::policy::{Direction, NetworkPolicy};
 
 use super::fields::{labels, or_none, rules, selector, source};
 use super::{Rows, attachment, list, policies, render, some};
@@ -91,7 +91,7 @@ impl Rows for Pod {
     const PLURAL: &str = "Pods";
     fn cells(&self) -> Vec<String> {
         let ports = self.spec.containers.0.iter().flat_map(|container| &container.ports.0);
-        let port = |port: &tartan_api::kubernetes::ContainerPort| {
+        let port = |port: &tartan_objects::core_v1::ContainerPort| {
             let name = port.name.as_ref().map(|name| format!("{name}=")).unwrap_or_default();
             format!("{name}{}/{}", port.container_port, port.protocol)
         };

@@ -1,12 +1,12 @@
 //! Tables of the objects that policies are made of, beside those that Kubernetes has itself.
 
-use tartan_api::calico::{CalicoPolicySpec, FailsafePort, ObjectSelector, StagedAction};
-use tartan_api::cluster_policy::{ClusterSubject, ClusterTier};
-use tartan_api::istio::AuthorizationSpec;
-use tartan_api::object::{Object, PolicyObject};
-use tartan_api::policy::{Direction, Ports};
-use tartan_api::service::ServicePort;
 use tartan_model::{Order, PolicyObjectKind};
+use tartan_objects::calico::{CalicoPolicySpec, FailsafePort, ObjectSelector, StagedAction};
+use tartan_objects::cluster_policy::{ClusterSubject, ClusterTier};
+use tartan_objects::istio::AuthorizationSpec;
+use tartan_objects::object::{Object, PolicyObject};
+use tartan_objects::policy::{Direction, Ports};
+use tartan_objects::service::ServicePort;
 
 use super::fields::{labels, or_none, rules, selector};
 use super::{lines, list, some, yes};

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use tartan_api::object::ObjectKind;
+use tartan_objects::object::ObjectKind;
 
 use crate::harness::{Agent, run};
 

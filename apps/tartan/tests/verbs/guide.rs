@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use tartan_api::calico::ObjectSelector;
-use tartan_api::object::{Object, parse};
 use tartan_docs::{blocks, calls};
+use tartan_objects::calico::ObjectSelector;
+use tartan_objects::object::{Object, parse};
 
 /// What the store has after some examples, by kind and name.
 #[derive(Default)]

@@ -117,10 +117,10 @@ fn flannels_configuration_is_imported_without_an_agent() {
     let ran = tartan(&["import", "flannel", name, "--name", "blue"]);
     assert_eq!(ran.code, 0, "{ran:?}");
     assert!(ran.stderr.contains(&format!("{name}:2:31: Backend.GBP: left out")), "{}", ran.stderr);
-    let again = tartan_api::object::parse("it", &ran.stdout).unwrap();
+    let again = tartan_objects::object::parse("it", &ran.stdout).unwrap();
     assert_eq!(again[0].name(), "blue");
     let json = tartan(&["import", "flannel", name, "--name", "blue", "-o", "json"]);
-    assert_eq!(tartan_api::object::parse("it", &json.stdout).unwrap(), again);
+    assert_eq!(tartan_objects::object::parse("it", &json.stdout).unwrap(), again);
     put("{\"Network\": \"10.9.0.0/16\",\n \"Backend\": {\"Type\": \"alloc\"}}");
     let ran = tartan(&["import", "flannel", name]);
     assert!(ran.code == 2 && ran.stdout.is_empty(), "{ran:?}");

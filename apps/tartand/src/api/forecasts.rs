@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use std::collections::BTreeSet;
 
-use tartan_api::object::Object;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{EndingConnection, GraphEdge, LintRow, Plan};
 use tartan_dataplane::Connection;
 use tartan_decide::{Forecast, World};
 use tartan_kernel::trim_heap;
+use tartan_objects::object::Object;
 
 use crate::api::SocketApi;
 use crate::event::Inbox;

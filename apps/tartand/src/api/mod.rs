@@ -18,15 +18,15 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::Serialize;
-use tartan_api::calico::IpPool;
 use tartan_api::cni::{Add, Del, Gc};
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::mesh::PasswordTest;
-use tartan_api::network::Network;
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, Left};
 use tartan_model::{NodeName, PolicyObjectKind, Runtime};
+use tartan_objects::calico::IpPool;
+use tartan_objects::network::Network;
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_rpc::{Client, Handler};
 
 pub use http::HttpApi;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use tartan_api::call::HttpRequest;
 use tartan_decide::{RefusedCall, Step};
+use tartan_objects::call::HttpRequest;
 
 /// How many kinds of calls are kept, and how many of one client. The oldest are forgotten first.
 const MOST: usize = 1024;

@@ -7,11 +7,11 @@ use std::os::unix::net::UnixListener;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use tartan_api::call::HttpRequest;
 use tartan_authz::{Answer, Check, Judge, Reply, Server};
 use tartan_decide::{Call, HttpCall, Lasts, ProxyAnswer, ProxyQuestion, RefusedCall, Step, Touched};
 use tartan_kernel::{ClientLookup, KernelError};
 use tartan_model::{AttachmentKey, Verdict};
+use tartan_objects::call::HttpRequest;
 use tracing::debug;
 
 use crate::authorizer::cache::{Answers, Found};

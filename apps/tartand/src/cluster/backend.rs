@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
-use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::mesh::MeshStatus;
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{Action, ConditionRow, Left, LeftBlock};
 use tartan_decide::{Claim, Loan, Update};
 use tartan_model::{AttachmentKey, Cidr, NetworkName, Node, NodeId, ProtocolNumber};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::object::{Object, ObjectKind};
 use thiserror::Error;
 
 pub use tartan_gossip::Note as ClusterNote;

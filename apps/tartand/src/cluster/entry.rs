@@ -1,11 +1,11 @@
 //! Entries of the cluster's state: the texts that backends keep, and the updates that they stand for.
 
 use serde::{Deserialize, Serialize};
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::object::{Object, ObjectKind, PolicyObject};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::Update;
 use tartan_model::Node;
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::object::{Object, ObjectKind, PolicyObject};
 use tartan_store::{
     BGP_CONFIGURATIONS, BGP_FILTERS, BGP_PEERS, BlockKey, EntryKey, IP_POOLS, IP_RESERVATIONS,
     IPAM_CONFIGURATIONS, NAMESPACES, NETWORKS, NODE_OBJECTS, ObjectKey, Owner, PODS, POLICIES,

@@ -53,7 +53,7 @@ pub struct ClusterSync {
     /// What the cluster has lost and is known from memory only, in words, and since when.
     remembered: Option<(String, Instant)>,
     node: Published<Node>,
-    endpoints: BTreeMap<AttachmentKey, Published<tartan_api::endpoint::PublishedEndpoint>>,
+    endpoints: BTreeMap<AttachmentKey, Published<tartan_objects::endpoint::PublishedEndpoint>>,
     /// Claims that were not answered: one for each network and family.
     claiming: BTreeSet<(NetworkName, Family)>,
     /// The addresses that were asked for of other nodes' blocks, by the scope that wants them.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use serde::Deserialize;
-use tartan_api::label::{LabelChange, LabelError, Labels, MAX_LABELS};
+use tartan_objects::label::{LabelChange, LabelError, Labels, MAX_LABELS};
 
 /// The labels of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

@@ -17,10 +17,10 @@ use std::str::FromStr;
 
 use clap::{CommandFactory, Parser, ValueEnum};
 use serde::Deserialize;
-use tartan_api::secret;
 use tartan_http::{Listen, NotLocal};
 use tartan_kernel::sysctl;
 use tartan_model::{ChoiceError, Cipher, NodeName, Port, SleeveEnd, UplinkChoice};
+use tartan_objects::secret;
 
 pub use containers::ContainerConfig;
 pub use peers::{PeerAddress, PeerAddresses};

@@ -1,9 +1,9 @@
 //! `tartan plan`: what would be changed in the kernel, as if objects were applied.
 
-use tartan_api::object::Object;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Plan;
 use tartan_decide::{Update, World};
+use tartan_objects::object::Object;
 
 use crate::query::View;
 use crate::reply::failure;

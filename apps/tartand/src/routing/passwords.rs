@@ -6,9 +6,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use tartan_api::secret::{self, SecretKeyRef};
 use tartan_bgp::{Password, PeerConfig};
 use tartan_decide::BgpPeer;
+use tartan_objects::secret::{self, SecretKeyRef};
 use tracing::warn;
 
 /// How often the files are read again: nothing notifies the agent of a new password.

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tartan_api::meta::ObjectMeta;
-use tartan_api::network::{Network, NetworkError};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_decide::{Update, World};
 use tartan_model::{PodName, PolicyName, ServiceAccountName};
+use tartan_objects::meta::ObjectMeta;
+use tartan_objects::network::{Network, NetworkError};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_store::ObjectKey;
 
 /// The update that an object stands for.
@@ -129,9 +129,9 @@ fn is<T: PartialEq>(known: Option<&Arc<T>>, object: &T) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::network::EgressToNode;
-    use tartan_api::object::parse;
     use tartan_model::NodeId;
+    use tartan_objects::network::EgressToNode;
+    use tartan_objects::object::parse;
 
     use super::*;
 

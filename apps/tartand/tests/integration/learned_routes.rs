@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Answer, Failure, Request};
 use tartan_api::verb::{Action, Left, RouteRow};
 use tartan_dataplane::{NextHop, Row};
 use tartan_kernel::{Kernel, Marks, Rtnl, netns};
 use tartan_model::{IfName, UplinkChoice};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_rib::{Bounds, Candidate, Preference, Source, Update};
 use tartan_sim::{FakeAuthorizer, FakeTunnel};
 use tartand::agent::{Agent, Parts};

@@ -1,12 +1,12 @@
 //! BGPFilters as the speaker takes them.
 
-use tartan_api::calico::{
-    AsNumber, BgpFilterSpec, CommunityValue, FilterAction, FilterOperation, FilterRule, MatchOperator,
-    PeerType, RouteSource,
-};
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Operation, PeerKind, Rule};
 use tartan_bgp::{AnyCommunity, Community, LargeCommunity};
 use tartan_model::{Cidr, Family};
+use tartan_objects::calico::{
+    AsNumber, BgpFilterSpec, CommunityValue, FilterAction, FilterOperation, FilterRule, MatchOperator,
+    PeerType, RouteSource,
+};
 
 /// The filters of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ fn operation(written: &FilterOperation) -> Operation {
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::object::{Object, parse};
+    use tartan_objects::object::{Object, parse};
 
     use super::*;
 

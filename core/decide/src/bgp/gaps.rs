@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::calico::{BgpPeerSpec, GLOBAL, ObjectSelector, PeerAddress};
 use tartan_model::{Name, Node, NodeId, NodeName};
+use tartan_objects::calico::{BgpPeerSpec, GLOBAL, ObjectSelector, PeerAddress};
 use thiserror::Error;
 
 use super::session_address;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::calico::{BgpConfiguration, BgpConfigurationSpec, BgpFilter, BgpPeer, CalicoNode};
 use tartan_model::{Name, Node, NodeName};
+use tartan_objects::calico::{BgpConfiguration, BgpConfigurationSpec, BgpFilter, BgpPeer, CalicoNode};
 
 use crate::fact::dirty;
 use crate::{Condition, Effects, Scope, World};
@@ -103,8 +103,8 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::object::{Object, parse};
     use tartan_model::{Mtu, NodeId};
+    use tartan_objects::object::{Object, parse};
 
     use super::*;
     use crate::Update;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use tartan_api::calico::{
-    AsNumber, BgpConfigurationSpec, BgpPeerSpec, GLOBAL, NextHopMode, PeerAddress, RestartTime,
-    ReversePeering,
-};
-use tartan_api::network::Network;
 use tartan_bgp::bfd::Watch;
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_bgp::{Asn, Export};
 use tartan_model::{Cidr, Family, Node, NodeName};
+use tartan_objects::calico::{
+    AsNumber, BgpConfigurationSpec, BgpPeerSpec, GLOBAL, NextHopMode, PeerAddress, RestartTime,
+    ReversePeering,
+};
+use tartan_objects::network::Network;
 
 use super::filters::Filters;
 use super::{BgpPeer, MAX_BLOCKS, bfd_interval, session_address, watch};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::calico::HostInterface;
 use tartan_model::{Cidr, IfName, Name, Node, NodeId, Path};
+use tartan_objects::calico::HostInterface;
 
 use super::{Host, named};
 use crate::World;

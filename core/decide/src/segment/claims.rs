@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_api::endpoint::PublishedEndpoint;
 use tartan_model::{Endpoint, Mac, NodeId};
+use tartan_objects::endpoint::PublishedEndpoint;
 
 const LEAST_NODE: NodeId = NodeId::from_bytes([0; 16]);
 const GREATEST_NODE: NodeId = NodeId::from_bytes([u8::MAX; 16]);

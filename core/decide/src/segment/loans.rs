@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use tartan_api::network::Network;
 use tartan_model::{Cidr, Family, NetworkName};
+use tartan_objects::network::Network;
 
 use crate::fact::dirty;
 use crate::request::Candidates;

@@ -4,9 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_api::cni::Listed;
-use tartan_api::kubernetes::{NamedPort, PodObject};
-use tartan_api::network::Network;
-use tartan_api::object::{Object, parse};
 use tartan_api::prev::ListedRoute;
 use tartan_dataplane::{Key, Route, RouteKind, Row, Rows};
 use tartan_decide::{
@@ -18,6 +15,9 @@ use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Family, HostPort, Mac, Mtu, NetnsPlace, NodeId, Path, Port,
     Protocol, RateLimit, SleeveEnd, Uplink,
 };
+use tartan_objects::core_v1::{NamedPort, PodObject};
+use tartan_objects::network::Network;
+use tartan_objects::object::{Object, parse};
 
 /// A node with two networks, a block of each family in both.
 fn world() -> World {

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use tartan_api::object::{Object, parse};
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_bgp::{AnyCommunity, Community, Export, NextHopMode, Role};
 use tartan_decide::{BgpPeer, Choice, Scope, Update, World};
 use tartan_model::{Cidr, IfName, Node, NodeId, RouterLink, Uplink};
+use tartan_objects::object::{Object, parse};
 
 /// One of four nodes: two in rack r1, and two in r2.
 fn node(number: u8) -> Node {

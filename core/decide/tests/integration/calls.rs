@@ -5,10 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tartan_api::call::HttpRequest;
 use tartan_api::explain::{Explain, Explanation, Layer, Party, Verdict};
-use tartan_api::kubernetes::PodObject;
-use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{
     Attach, Call, HttpCall, Lasts, ProxyAnswer, ProxyQuestion, RefusedCall, Scope, Touched, Update, Ways,
@@ -18,6 +15,9 @@ use tartan_model::{
     AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, PolicyObjectKind,
     ProtocolNumber, Uplink,
 };
+use tartan_objects::call::HttpRequest;
+use tartan_objects::core_v1::PodObject;
+use tartan_objects::object::{Object, parse};
 
 const WEB: &str = "10.244.1.10";
 const FRONTEND: &str = "10.244.1.11";

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::explain::{Explain, Explanation, Verdict};
-use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::{Element, ElementValue, Link, Row};
 use tartan_decide::{
@@ -17,6 +15,8 @@ use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
     NetworkName, NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
 };
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::object::{Object, parse};
 
 use crate::facts::node;
 

@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tartan_api::object::{Object, parse};
 use tartan_api::verb::DeniedRow;
 use tartan_dataplane::Denial;
 use tartan_dataplane::policy::Direction;
 use tartan_decide::{Attach, Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE, Update, World};
 use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, Uplink};
+use tartan_objects::object::{Object, parse};
 
 const WEB: &str = "10.244.1.10";
 const DB: &str = "10.244.1.11";

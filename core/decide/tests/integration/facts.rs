@@ -5,13 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tartan_api::calico::AddressAnnotations;
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::istio::PROXY_LABEL;
-use tartan_api::kubernetes::{NamespaceObject, PodObject};
-use tartan_api::label::Labels;
-use tartan_api::network::{ClusterNetwork, Network, Transport, VxlanDriver};
-use tartan_api::object::{Object, parse};
 use tartan_decide::{
     AddressRequest, Attach, Choice, Description, EgressRules, Loan, Reservation, Scope, Seal, Update, World,
 };
@@ -20,6 +13,13 @@ use tartan_model::{
     Mtu, NetnsPlace, NetworkName, NoUplink, Node, NodeId, Path, PathFault, Port, Protocol, PublicKey,
     RateLimit, Runtime, SleeveEnd, Uplink,
 };
+use tartan_objects::calico::AddressAnnotations;
+use tartan_objects::core_v1::{NamespaceObject, PodObject};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::istio::PROXY_LABEL;
+use tartan_objects::label::Labels;
+use tartan_objects::network::{ClusterNetwork, Network, Transport, VxlanDriver};
+use tartan_objects::object::{Object, parse};
 use tartan_paths::PathState;
 
 pub(crate) const THIS: u8 = 1;

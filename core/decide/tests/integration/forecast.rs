@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tartan_api::object::{Object, parse};
 use tartan_api::verb::{EndingConnection, PartyGroup};
 use tartan_dataplane::Connection;
 use tartan_decide::{Forecast, Update, World};
 use tartan_model::RouterLink;
+use tartan_objects::object::{Object, parse};
 
 use crate::facts::{THIS, attach, block, id, name, networks, node, uplink, world};
 

@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Verdict};
-use tartan_api::object::{Object, parse};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, Open, PolicyRow, Stage};
 use tartan_decide::{Choice, Scope, Update, Ways, World, lower};
 use tartan_model::{Family, IfName, NetworkName, NodeId, ProtocolNumber};
+use tartan_objects::object::{Object, parse};
 
 use crate::facts::{THIS, block, id, name, networks, node, uplink, world};
 
@@ -114,7 +114,7 @@ fn older_nodes_are_named_where_they_lack_protections() {
     let network = world.networks().next().unwrap().clone();
     for (encryption, is_named) in [("required", true), ("off", false)] {
         let encryption = serde_json::from_value(encryption.into()).unwrap();
-        let changed = tartan_api::network::Network { encryption, policy: false, ..network.clone() };
+        let changed = tartan_objects::network::Network { encryption, policy: false, ..network.clone() };
         learn(&mut world, [Update::Network(network.name.clone(), Some(changed))]);
         assert_eq!(codes(&world).contains(&"NodesLackProtections"), is_named, "{encryption:?}");
     }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use tartan_api::network::Network;
 use tartan_dataplane::{Element, ElementValue, Key, Route, RouteKind, Row};
 use tartan_decide::{Attached, Choice, Decision, PathState, Phase, Record, Scope, Update, World, lower};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NetworkName};
+use tartan_objects::network::Network;
 
 use crate::facts::*;
 

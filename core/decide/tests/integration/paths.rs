@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::explain::{Explain, Explanation, Party};
-use tartan_api::network::Network;
-use tartan_api::object::{Object, parse};
 use tartan_api::verb::{PeerRow, RouteRow};
 use tartan_decide::{Probed, Scope, Seal, Update, Ways, World};
 use tartan_model::{
     AttachmentKey, Cidr, Cipher, Family, Mtu, NetworkName, NoUplink, Node, NodeId, Path, PathFault,
     ProtocolNumber, PublicKey, SleeveEnd, Uplink,
 };
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::network::Network;
+use tartan_objects::object::{Object, parse};
 use tartan_paths::PathState;
 
 fn id(n: u8) -> NodeId {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::object::{Object, parse};
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_decide::{
     AddressRequest, Attach, Choice, EgressRules, PoolBlocks, Refused, Reservation, Scope, Update, World,
@@ -12,6 +11,7 @@ use tartan_decide::{
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, NetworkName, Node, NodeId, Path, Uplink,
 };
+use tartan_objects::object::{Object, parse};
 
 fn id(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])

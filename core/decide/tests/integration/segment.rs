@@ -4,9 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::network::Network;
-use tartan_api::object::{Object, parse};
 use tartan_decide::{
     AddressRequest, Attach, Choice, Loan, Probed, Refused, Reservation, Scope, SleevePeer, Update, World,
     added,
@@ -15,6 +12,9 @@ use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, Node, NodeId, Path, PathFault, PublicKey, SleeveEnd,
     Uplink,
 };
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::network::Network;
+use tartan_objects::object::{Object, parse};
 use tartan_paths::PathState;
 
 const END: SleeveEnd = SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) };

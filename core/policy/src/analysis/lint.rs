@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_api::istio::{HBONE, PROXY_LABEL, has_proxy};
 use tartan_model::{Direction, Family, Stage, Verdict};
+use tartan_objects::istio::{HBONE, PROXY_LABEL, has_proxy};
 
 use super::groups::{Groups, Kind, groups_left_out};
 use super::inquiry::{Inquiry, Representative, protocols};

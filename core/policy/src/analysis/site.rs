@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use tartan_api::calico::{HostEndpointSpec, HostInterface};
 use tartan_api::explain::{Explain, Party as Asked, Place, RuleName};
-use tartan_api::istio::has_proxy;
-use tartan_api::kubernetes::{self as written, Pod, PodObject};
-use tartan_api::label::{Labels, texts};
-use tartan_api::meta::{ObjectMeta, Source};
-use tartan_api::object::{Object, PolicyObject};
 use tartan_model::{Cidr, Family, Name, PolicyName};
+use tartan_objects::calico::{HostEndpointSpec, HostInterface};
+use tartan_objects::core_v1::{self as written, Pod, PodObject};
+use tartan_objects::istio::has_proxy;
+use tartan_objects::label::{Labels, texts};
+use tartan_objects::meta::{ObjectMeta, Source};
+use tartan_objects::object::{Object, PolicyObject};
 use thiserror::Error;
 
 use super::{AskedEnds, Party, Survey};

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use tartan_api::istio::PROXY_LABEL;
 use tartan_model::{Name, ObjectName};
+use tartan_objects::istio::PROXY_LABEL;
 
 use super::{Engine, Key, labels};
 use crate::call::Certificate;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_api::call::CallMatch;
-use tartan_api::object::PolicyObject;
 use tartan_model::{Name, ObjectName, PolicyObjectKind};
+use tartan_objects::call::CallMatch;
+use tartan_objects::object::PolicyObject;
 
 use super::Rulebook;
 use crate::cluster_policy;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 use tartan_api::explain::{Explain, Party, Verdict};
-use tartan_api::object::{Object, parse};
 use tartan_model::{Family, ProtocolNumber};
+use tartan_objects::object::{Object, parse};
 use tartan_policy::analysis::{
     AskedEnds, Change, Edge, Finding, Site, Survey, UnknownParty, differences, edges, lint, words,
 };

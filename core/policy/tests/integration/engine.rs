@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use tartan_api::endpoint::selectable;
-use tartan_api::label::LabelSelector;
-use tartan_api::meta::{Annotations, ObjectMeta};
-use tartan_api::policy::{
+use tartan_model::{Direction, NodeName, PolicyName, Verdict};
+use tartan_objects::endpoint::selectable;
+use tartan_objects::label::LabelSelector;
+use tartan_objects::meta::{Annotations, ObjectMeta};
+use tartan_objects::policy::{
     Direction as Type, IngressRule, IpBlock, NetworkPolicy, Parts, Peer, PolicyKind, PolicyPort, PolicySpec,
     PolicyVersion, Ports, Protocol,
 };
-use tartan_model::{Direction, NodeName, PolicyName, Verdict};
 use tartan_oracle::generate::{self, flow};
 use tartan_oracle::reference::{Cluster, Flow, verdict};
 use tartan_policy::explain;

@@ -1,6 +1,6 @@
 //! Paths that are written to get past a rule, and those that only look so.
 
-use tartan_api::call::{CallMatch, HttpRequest, Pattern, TextMatch};
+use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
 use tartan_policy::call::{Call, HttpCall, fits};
 use tartan_policy::form::Action;
 

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::json;
-use tartan_api::endpoint::selectable;
-use tartan_api::object::{Object, PolicyObject, parse};
-use tartan_api::service::Backend;
 use tartan_model::{Judgement, Name, ObjectName, PolicyName, PolicyObjectKind, Stage, Verdict};
+use tartan_objects::endpoint::selectable;
+use tartan_objects::object::{Object, PolicyObject, parse};
+use tartan_objects::service::Backend;
 use tartan_policy::explain::{Explanation, Flow, USUAL_CLIENT_PORT};
 use tartan_policy::form::{Action, Endpoint, Kind, NamedPort, PolicyId};
 use tartan_policy::{Changes, Identity, PeerSetView, Remark, Rulebook, host_endpoint};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::endpoint::selectable;
-use tartan_api::kubernetes::PodObject;
-use tartan_api::object::{Object, ObjectKind, PolicyObject};
-use tartan_api::policy::Protocol;
 use tartan_model::{Cidr, Family, Verdict};
+use tartan_objects::core_v1::PodObject;
+use tartan_objects::endpoint::selectable;
+use tartan_objects::object::{Object, ObjectKind, PolicyObject};
+use tartan_objects::policy::Protocol;
 use tartan_oracle::cases::world::{self, NAMESPACES, OUTSIDE, SERVED};
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
 use tartan_oracle::reference::{Flow, number_of};

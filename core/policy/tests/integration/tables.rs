@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_api::endpoint::selectable;
-use tartan_api::object::PolicyObject;
 use tartan_model::{Direction, Judgement, NodeName, Stage};
+use tartan_objects::endpoint::selectable;
+use tartan_objects::object::PolicyObject;
 use tartan_oracle::reference::{self, Cluster, Flow};
 use tartan_policy::form::{Endpoint, NamedPort};
 use tartan_policy::{

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use tartan_api::network::{Bgp, BgpRouter, ClusterNetwork};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::Request;
 use tartan_api::verb::{Applied, BgpPeerRow};
+use tartan_objects::network::{Bgp, BgpRouter, ClusterNetwork};
+use tartan_objects::object::{Object, ObjectKind};
 
 use super::{ANSWER, Router};
 use crate::error::{Unreachable, Usage};

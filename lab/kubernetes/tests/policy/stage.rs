@@ -7,10 +7,10 @@ use std::process::Command;
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_kernel::netns;
 use tartan_kubernetes::{PLAIN, PODS, RunningPod, run};
 use tartan_model::{Cidr, Family};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_oracle::cases::Labelled;
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use tartan_scenarios::wait_until;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Error, Result, ensure};
 use serde_json::{Value, json};
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::kube::{KubeNode, NodeEndpoints, NodeState, NodeStateSpec, read_pod};
 use tartan_kubernetes::PLAIN;
 use tartan_model::{AttachmentKey, Family, KNOWN_KINDS, Mtu, Node, NodeId};
 use tartan_netlab::parallel;
 use tartan_netlab::wire::Layout;
+use tartan_objects::apiserver::{KubeNode, NodeEndpoints, NodeState, NodeStateSpec, read_pod};
+use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_store_kube::{KubeClient, Resource};
 
 pub(crate) const NODES: u32 = 5_000;

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use tartan_api::calico::{
+use tartan_model::{Cidr, Family, ObjectName, Order, PolicyObjectKind, ProtocolNumber};
+use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, HttpMatch, HttpPath, RuleAction, ServiceAccountMatch,
 };
-use tartan_api::call::HttpRequest;
-use tartan_api::istio::{
+use tartan_objects::call::HttpRequest;
+use tartan_objects::istio::{
     AuthorizationAction, AuthorizationRule, AuthorizationSpec, Operation, PROXY_LABEL, ROOT_NAMESPACE,
     Source, TargetRef,
 };
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::Direction;
-use tartan_model::{Cidr, Family, ObjectName, Order, PolicyObjectKind, ProtocolNumber};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::Direction;
 
 use super::objects::{SERVICES, object};
 use super::rules::{calico_rule, selector};

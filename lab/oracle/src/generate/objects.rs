@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::json;
-use tartan_api::calico::{
+use tartan_model::{Order, PolicyObjectKind};
+use tartan_objects::calico::{
     CalicoPolicySpec, HostEndpointSpec, HostInterface, NetworkSetSpec, ProfileSpec, RuleAction, TierSpec,
 };
-use tartan_api::cluster_policy::{
+use tartan_objects::cluster_policy::{
     ClusterPeer, ClusterPolicySpec, ClusterProtocol, ClusterRule, ClusterSubject, ClusterTier,
 };
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::{Direction, PolicyPort, Ports};
-use tartan_api::service::{ServicePort, ServiceSpec};
-use tartan_model::{Order, PolicyObjectKind};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::{Direction, PolicyPort, Ports};
+use tartan_objects::service::{ServicePort, ServiceSpec};
 
 use super::rules::{account_selector, calico_rule, namespace_selector, selector};
 use super::spec::{cidr, selector as label_selector};

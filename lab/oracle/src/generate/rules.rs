@@ -1,10 +1,10 @@
 //! Random rules and selectors of Calico's policies.
 
-use tartan_api::calico::{
+use tartan_model::{Cidr, ProtocolNumber};
+use tartan_objects::calico::{
     CalicoRule, EntityRule, HttpMatch, IcmpMatch, ObjectSelector, RuleAction, ServiceAccountMatch,
 };
-use tartan_api::policy::{Direction, Ports};
-use tartan_model::{Cidr, ProtocolNumber};
+use tartan_objects::policy::{Direction, Ports};
 
 use super::objects::SERVICES;
 use super::spec::cidr;

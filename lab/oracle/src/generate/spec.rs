@@ -1,11 +1,11 @@
 //! What random policies say. Only what reading YAML could give as well.
 
 use proptest::prelude::*;
-use tartan_api::label::{LabelKey, LabelSelector, LabelValue, Operator, Requirement};
-use tartan_api::policy::{
+use tartan_model::{Cidr, Family};
+use tartan_objects::label::{LabelKey, LabelSelector, LabelValue, Operator, Requirement};
+use tartan_objects::policy::{
     Direction, EgressRule, IngressRule, IpBlock, Parts, Peer, PolicyPort, PolicySpec, Ports,
 };
-use tartan_model::{Cidr, Family};
 
 use super::{Dice, FAMILIES, LABELS, PORT_NAMES, PORTS, VALUES, address, dice, place, protocol};
 

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use tartan_api::calico::{CalicoRule, EntityRule, IcmpMatch, RuleAction};
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::Ports;
-use tartan_api::service::Service;
 use tartan_model::{Cidr, Family, Name, ObjectName, ProtocolNumber};
+use tartan_objects::calico::{CalicoRule, EntityRule, IcmpMatch, RuleAction};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::Ports;
+use tartan_objects::service::Service;
 
 use super::known::{Heritage, Known, calls};
 use super::{Call, Cluster, Flow, number_of, request};

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use tartan_api::calico::RuleAction;
-use tartan_api::cluster_policy::{ClusterPeer, ClusterProtocol, ClusterRule, ClusterSubject};
-use tartan_api::policy::Ports;
+use tartan_objects::calico::RuleAction;
+use tartan_objects::cluster_policy::{ClusterPeer, ClusterProtocol, ClusterRule, ClusterSubject};
+use tartan_objects::policy::Ports;
 
 use super::{Cluster, Flow, NamedPort, Pod, number_of, selects};
 

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use tartan_api::istio::{
+use tartan_model::{Cidr, Name, Verdict};
+use tartan_objects::istio::{
     AuthorizationAction, AuthorizationPolicy, AuthorizationRule, Operation, PROXY_LABEL, ROOT_NAMESPACE,
     Source, TRUST_DOMAIN, TargetRef,
 };
-use tartan_api::object::PolicyObject;
-use tartan_model::{Cidr, Name, Verdict};
+use tartan_objects::object::PolicyObject;
 
 use super::request::{fits, is_one_of, is_operation};
 use super::tiers::TCP;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_api::calico::{HostEndpoint, ObjectSelector, ServiceAccountMatch};
-use tartan_api::label::{self, texts};
-use tartan_api::object::PolicyObject;
 use tartan_model::{Cidr, Name, ObjectName};
+use tartan_objects::calico::{HostEndpoint, ObjectSelector, ServiceAccountMatch};
+use tartan_objects::label::{self, texts};
+use tartan_objects::object::PolicyObject;
 use tartan_selector::Labels;
 use tartan_selector::Selector;
 

@@ -1,8 +1,8 @@
 //! Requests of HTTP, and the texts that rules compare with them.
 
-use tartan_api::calico::{HttpMatch, HttpPath};
-use tartan_api::call::HttpRequest;
-use tartan_api::istio::Operation;
+use tartan_objects::calico::{HttpMatch, HttpPath};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::istio::Operation;
 
 /// What a path may still have when it was decoded, because it was encoded twice.
 const ENCODED: [&str; 4] = ["%25", "%2e", "%2f", "%5c"];

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use tartan_api::calico::{
+use tartan_model::{Name, ObjectName, Order, PolicyObjectKind, Verdict};
+use tartan_objects::calico::{
     CalicoPolicySpec, HostEndpoint, HostInterface, ObjectSelector, ProfileSpec, RuleAction,
 };
-use tartan_api::call::HttpRequest;
-use tartan_api::cluster_policy::{ClusterNetworkPolicy, ClusterTier};
-use tartan_api::object::PolicyObject;
-use tartan_api::policy::Direction;
-use tartan_model::{Name, ObjectName, Order, PolicyObjectKind, Verdict};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::cluster_policy::{ClusterNetworkPolicy, ClusterTier};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::policy::Direction;
 
 use super::known::{Heritage, Known};
 use super::{Call, Cluster, Flow, Pod, Question, calico, cluster_policy, istio};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use tartan_api::object;
+use tartan_objects::object;
 
 /// The examples of the documentation.
 const EXAMPLES: &str = "../../docs/examples/service-mesh";

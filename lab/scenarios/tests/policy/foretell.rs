@@ -5,11 +5,11 @@ use std::env;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tartan_api::object::{Object, PolicyObject};
-use tartan_api::policy::{Direction, NetworkPolicy, Protocol};
 use tartan_api::rpc::Request;
 use tartan_api::verb::{PartyGroup, Plan, VerdictChange};
 use tartan_model::{Family, Verdict};
+use tartan_objects::object::{Object, PolicyObject};
+use tartan_objects::policy::{Direction, NetworkPolicy, Protocol};
 use tartan_oracle::cases::Probe;
 use tartan_oracle::cases::world::{NODES, OUTSIDE};
 use tartan_oracle::generate::{self, CLIENT_PORT};

@@ -13,9 +13,9 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, connect, getsockopt,
     recv, send, setsockopt, socket, sockopt,
 };
-use tartan_api::policy::Protocol;
 use tartan_kernel::netns;
 use tartan_model::Family;
+use tartan_objects::policy::Protocol;
 use tartan_oracle::cases::Probe;
 
 use crate::messages::{echo_request, icmp_request, init, is_echo_reply, is_icmp_reply, is_init_ack, payload};

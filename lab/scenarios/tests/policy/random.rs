@@ -8,9 +8,9 @@ use std::env;
 
 use proptest::prelude::*;
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
-use tartan_api::policy::Protocol;
 use tartan_api::rpc::Request;
 use tartan_model::{Family, ProtocolNumber};
+use tartan_objects::policy::Protocol;
 use tartan_oracle::cases::Probe;
 use tartan_oracle::generate::{self, CLIENT_PORT};
 use tartan_oracle::reference::{Flow, verdict};

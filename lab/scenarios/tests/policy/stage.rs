@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tartan_api::kubernetes::{Namespace, Pod};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::Request;
 use tartan_api::verb::Applied;
 use tartan_kernel::netns;
 use tartan_model::Family;
 use tartan_netlab::agent;
+use tartan_objects::core_v1::{Namespace, Pod};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use tartan_scenarios::{Lab, run_command};
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
-use tartan_api::object::{Object, ObjectKind, parse};
+use tartan_objects::object::{Object, ObjectKind, parse};
 use tartan_oracle::cases::world::NODES;
 use tartan_scenarios::{Lab, run};
 

@@ -181,7 +181,7 @@ impl Play {
                 self.is_required = encryption == "required" && (self.is_required || is_confirmed);
             }
             Step::SetPaths(paths) => {
-                let paths: Value = tartan_api::object::from_yaml(paths).unwrap();
+                let paths: Value = tartan_objects::object::from_yaml(paths).unwrap();
                 // Whether every node confirms it does not matter: the promises hold on all paths.
                 network_with(lab, "paths", paths).map(|network| apply(lab, "n1", &network));
             }

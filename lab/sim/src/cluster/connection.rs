@@ -1,10 +1,10 @@
 //! The cluster as one agent reaches it.
 
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, Left};
 use tartan_decide::Update;
 use tartan_model::NodeId;
+use tartan_objects::object::{Object, ObjectKind};
 use tartand::cluster::{ClusterBackend, ClusterCommand, KnownNodes, Members, Removal};
 
 use super::MemoryCluster;

@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::object::parse;
 use tartan_decide::Update;
 use tartan_model::{AttachmentKey, Cidr, NodeId};
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::object::parse;
 use tartan_store::{BlockKey, EntryKey};
 use tartand::cluster::{BarrierAck, BarrierId, EventSink};
 use tartand::node::Identity;

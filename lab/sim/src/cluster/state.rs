@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use tartan_api::object::Object;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_decide::Update;
 use tartan_model::{NodeId, NodeName};
+use tartan_objects::object::Object;
 use tartan_store::{BlockKey, EntryKey, ObjectKey};
 use tartand::cluster::{BarrierAck, BarrierId, ClusterCommand, ClusterEvent, EventSink, OwnEntry};
 use tartand::node::Identity;

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_api::endpoint::PublishedEndpoint;
 use tartan_decide::{Claim, Update};
 use tartan_gossip::{Mesh, NUMBERS};
 use tartan_model::{Cidr, Name, NetworkName, NodeId, Pool};
+use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_store::{BLOCKS, BlockKey, EntryKey, Owner};
 
 /// The pools of all networks.
@@ -125,7 +125,7 @@ pub(super) fn wanted_number(
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::object::parse;
+    use tartan_objects::object::parse;
 
     use super::*;
     use crate::state::update_of;

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use tartan_api::endpoint::PublishedEndpoint;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Left, LeftBlock};
 use tartan_decide::{Claim, Loan, Update};
 use tartan_gossip::{Answer, Input, Mesh, Moment, Now, Output, Refusal, Sealer};
 use tartan_io_gossip::Sockets;
 use tartan_model::{AttachmentKey, Cidr, Family, NetworkName, Node, NodeId};
+use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_store::EntryKey;
 use tracing::{debug, warn};
 
@@ -540,9 +540,9 @@ fn refused(refusal: &Refusal) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::object::parse;
     use tartan_gossip::{Charter, MeshId, Own, Start};
     use tartan_model::NodeName;
+    use tartan_objects::object::parse;
 
     use super::*;
     use crate::state::update_of;

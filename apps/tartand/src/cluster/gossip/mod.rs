@@ -24,12 +24,12 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tartan_api::mesh::{MeshMemberRow, MeshMemberState, MeshStatus};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, Left};
 use tartan_gossip::{MemberState, MemberStatus, Mesh, Status};
 use tartan_io_gossip::Sockets;
 use tartan_model::{NodeId, Port};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_threads::inbox::Commands;
 use tracing::error;
 

@@ -1,11 +1,11 @@
 //! Reading, writing and deleting the objects that people write. Each is a record of the mesh, as a whole: no earlier release has to
 //! read it.
 
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_gossip::{Input, MAX_VALUE, Mesh};
 use tartan_model::Pool;
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_store::EntryKey;
 
 use crate::cluster::entry::{self, encode, not_found, object_key, prefix};
@@ -74,7 +74,7 @@ fn chooses_blocks(pool: &Pool) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::object::parse;
+    use tartan_objects::object::parse;
 
     use super::*;
 

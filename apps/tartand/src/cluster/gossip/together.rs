@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tartan_api::mesh::MeshMemberState;
-use tartan_api::object::{Object, ObjectKind, parse};
 use tartan_api::rpc::FailureCode;
 use tartan_api::verb::Action;
 use tartan_decide::{Claim, Update};
 use tartan_io_gossip::Sockets;
 use tartan_model::{Cidr, NodeId};
+use tartan_objects::object::{Object, ObjectKind, parse};
 use tempfile::TempDir;
 
 use crate::cluster::gossip::GossipCluster;

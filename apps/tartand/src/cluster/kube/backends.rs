@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_api::calico::{CalicoPolicySpec, CalicoRule};
-use tartan_api::object::PolicyObject;
-use tartan_api::service::Backend;
 use tartan_decide::Update;
 use tartan_model::{Name, ObjectName};
+use tartan_objects::calico::{CalicoPolicySpec, CalicoRule};
+use tartan_objects::object::PolicyObject;
+use tartan_objects::service::Backend;
 
 use crate::cluster::kube::services::ServiceEndpoints;
 

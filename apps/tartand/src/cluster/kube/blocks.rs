@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tartan_api::kube::{AddressBlock, AddressBlockSpec, KubeNode};
 use tartan_api::verb::LeftBlock;
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, NetworkName, NodeId};
+use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, KubeNode};
 use tartan_store_kube::{KubeClient, KubeError};
 
 use crate::cluster::ClusterEvent;

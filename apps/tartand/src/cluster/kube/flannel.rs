@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use tartan_api::kube::KubeNode;
 use tartan_model::{Cidr, Family, InterfaceAddress, KNOWN_KINDS, Mac, Mtu, Node, NodeId, Vni};
+use tartan_objects::apiserver::KubeNode;
 
 const PREFIX: &str = "flannel.alpha.coreos.com";
 

@@ -5,8 +5,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use tartan_api::kube::KubeMeta;
 use tartan_model::NodeId;
+use tartan_objects::apiserver::KubeMeta;
 use tartan_store_kube::KubeClient;
 
 use crate::cluster::Members;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use tartan_api::kube::{AddressBlock, AddressBlockSpec, NodeEndpoints, NodeState};
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, Name, NetworkName, Node, NodeId};
+use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, NodeEndpoints, NodeState};
 
 use crate::cluster::kube::is_of_cluster;
 use crate::node::Identity;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_api::kube::{KubeNode, NodeState, StatusCondition, Truth};
-use tartan_api::object::ObjectKind;
 use tartan_api::verb::ConditionRow;
+use tartan_objects::apiserver::{KubeNode, NodeState, StatusCondition, Truth};
+use tartan_objects::object::ObjectKind;
 use tartan_store_kube::{KubeClient, KubeError};
 
 use crate::cluster::NodeHealth;

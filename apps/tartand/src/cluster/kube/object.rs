@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use tartan_api::kube::{KubeMeta, KubeStatus, closed_object, closed_policy, read, read_pod};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_decide::Update;
 use tartan_model::PolicyObjectKind;
+use tartan_objects::apiserver::{KubeMeta, KubeStatus, closed_object, closed_policy, read, read_pod};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_store_kube::RawValue;
 
 use crate::state::update_of;

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::kube::{KubeMeta, KubeNode, NodeEndpoints, NodeState, NodeStateSpec};
 use tartan_decide::Update;
 use tartan_model::{AttachmentKey, Cidr, Node, NodeId};
+use tartan_objects::apiserver::{KubeMeta, KubeNode, NodeEndpoints, NodeState, NodeStateSpec};
+use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_store_kube::{KubeClient, KubeError, Resource};
 
 use crate::cluster::kube::resources;

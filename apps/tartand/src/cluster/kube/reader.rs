@@ -6,10 +6,10 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use serde::de::DeserializeOwned;
-use tartan_api::kube::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
-use tartan_api::object::ObjectKind;
 use tartan_decide::Update;
 use tartan_model::{NodeId, ObjectName, PolicyObjectKind, Vni};
+use tartan_objects::apiserver::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
+use tartan_objects::object::ObjectKind;
 use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
 use tracing::warn;
 

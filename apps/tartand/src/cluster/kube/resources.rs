@@ -1,7 +1,7 @@
 //! The kinds of objects that agents follow and write, and where the API server has them.
 
-use tartan_api::object::ObjectKind;
 use tartan_model::PolicyObjectKind;
+use tartan_objects::object::ObjectKind;
 use tartan_store_kube::Resource;
 
 const CORE: &str = "/api/v1";

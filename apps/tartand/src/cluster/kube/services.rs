@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::Deserialize;
-use tartan_api::kube::KubeMeta;
-use tartan_api::policy::Protocol;
-use tartan_api::service::Backend;
 use tartan_model::ProtocolNumber;
+use tartan_objects::apiserver::KubeMeta;
+use tartan_objects::policy::Protocol;
+use tartan_objects::service::Backend;
 
 /// The label with the name of the Service that an EndpointSlice belongs to.
 const SERVICE: &str = "kubernetes.io/service-name";

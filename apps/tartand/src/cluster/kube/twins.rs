@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tartan_api::calico::CalicoPolicySpec;
-use tartan_api::object::PolicyObject;
 use tartan_decide::Update;
 use tartan_model::{ObjectName, PolicyObjectKind};
+use tartan_objects::calico::CalicoPolicySpec;
+use tartan_objects::object::PolicyObject;
 
 use crate::cluster::kube::resources::Group;
 

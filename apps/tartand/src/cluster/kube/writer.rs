@@ -7,9 +7,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_api::kube::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
 use tartan_api::verb::LeftBlock;
 use tartan_model::Vni;
+use tartan_objects::apiserver::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
 use tartan_store_kube::{KubeClient, KubeError, Pauses};
 use tracing::{info, warn};
 

@@ -22,10 +22,10 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::Context;
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, Left};
 use tartan_model::NodeId;
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_store::{EntryKey, Lease, Sqlite, Store, StoreError};
 use tartan_store_etcd::{Etcd, EtcdUrl};
 use tracing::{error, warn};

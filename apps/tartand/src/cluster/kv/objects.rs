@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use tartan_api::network::Transport;
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_model::NetworkName;
+use tartan_objects::network::Transport;
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_store::{Durability, Entry, EntryKey, Expect, ObjectKey, Store, StoreError};
 
 use crate::cluster::entry::{self, encode, not_found, object_key, prefix};
@@ -115,7 +115,7 @@ pub(super) fn delete(
 
 #[cfg(test)]
 mod tests {
-    use tartan_api::object::parse;
+    use tartan_objects::object::parse;
     use tartan_store::Sqlite;
 
     use super::*;

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 use tartan_api::explain::{Explain, Explanation, Verdict};
-use tartan_api::object::{Object, ObjectKind};
 use tartan_api::rpc::{Answer, Request};
 use tartan_api::verb::ConditionRow;
 use tartan_model::{Cidr, PolicyObjectKind};
+use tartan_objects::object::{Object, ObjectKind};
 use tartan_store_kube::Resource;
 use tartand::cluster::ClusterBackend;
 

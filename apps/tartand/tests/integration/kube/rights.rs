@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_api::object::from_yaml;
 use tartan_api::verb::ConditionRow;
+use tartan_objects::object::from_yaml;
 use tartand::cluster::{ClusterBackend, NodeHealth};
 
 use super::node::TestNode;

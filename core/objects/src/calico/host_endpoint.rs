@@ -9,7 +9,7 @@ use tartan_model::{IfName, Name, NameError, ProtocolNumber};
 use super::check::{Checked, Mistake};
 use super::form::protocol;
 use super::{Resource, ValueError, kind};
-use crate::kubernetes::NamedPort;
+use crate::core_v1::NamedPort;
 use crate::meta::nullable;
 use crate::policy::Protocol;
 use crate::written::unless_empty;

@@ -69,7 +69,7 @@ mod tests {
     use tartan_model::{Mtu, Node, NodeId};
 
     use super::*;
-    use crate::kube::{NodeState, NodeStateSpec};
+    use crate::apiserver::{NodeState, NodeStateSpec};
 
     fn node(annotations: Value) -> KubeNode {
         let metadata =

@@ -1,8 +1,8 @@
 //! Calico's objects: what is read of them, what is refused and where, and what is only warned of.
 
-use tartan_api::calico::{CommunityValue, IpPool, NextHopMode, warnings};
-use tartan_api::object::{Object, ObjectKind, parse};
 use tartan_model::{Path, PoolAccess};
+use tartan_objects::calico::{CommunityValue, IpPool, NextHopMode, warnings};
+use tartan_objects::object::{Object, ObjectKind, parse};
 
 /// The text of an object whose first key below `spec` stands in line 5.
 fn text(kind: &str, name: &str, spec: &str) -> String {

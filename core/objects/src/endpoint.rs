@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{MAX_NAMES, Mac, Name, NetworkName, PodName};
 use thiserror::Error;
 
-use crate::kubernetes::NamedPort;
+use crate::core_v1::NamedPort;
 use crate::label::{LabelKey, LabelValue, Labels, MAX_LABELS};
 
 /// The most addresses of an interface: one a family.

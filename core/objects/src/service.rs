@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::calico::{Checked, NamespacedResource, kind};
-use crate::kubernetes::CoreVersion;
+use crate::core_v1::CoreVersion;
 use crate::meta::nullable;
 use crate::policy::{PolicyError, Ports, Protocol, is_port_name, port_number};
 use crate::written::{NumberOrText, Whole};

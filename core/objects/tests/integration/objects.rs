@@ -2,11 +2,11 @@
 
 use insta::assert_snapshot;
 use proptest::prelude::*;
-use tartan_api::network::{
+use tartan_model::{Attachment, Encryption, Mtu, Path, Pool};
+use tartan_objects::network::{
     ApiVersion, ClusterNetwork, EgressToNode, Fabric, Kind, Metadata, MtuChoice, Preset, Spec, Vxlan,
 };
-use tartan_api::object::{MAX_OBJECTS, MAX_TEXT, Object, parse};
-use tartan_model::{Attachment, Encryption, Mtu, Path, Pool};
+use tartan_objects::object::{MAX_OBJECTS, MAX_TEXT, Object, parse};
 
 const HEAD: &str = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
 

@@ -1,7 +1,7 @@
 //! NetworkPolicy as people write it: what is read, and what is refused with which words and where.
 
-use tartan_api::object::from_yaml;
-use tartan_api::policy::{Direction, MAX_PARTS, MAX_RULES, NetworkPolicy, Peer, Ports, Protocol};
+use tartan_objects::object::from_yaml;
+use tartan_objects::policy::{Direction, MAX_PARTS, MAX_RULES, NetworkPolicy, Peer, Ports, Protocol};
 
 fn read(spec: &str) -> Result<NetworkPolicy, String> {
     read_with(&format!("spec: {spec}\n"))

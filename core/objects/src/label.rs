@@ -135,7 +135,8 @@ fn is_value(text: &str) -> bool {
         && edge(text.chars().next_back())
 }
 
-pub(crate) fn shorten(text: &str) -> String {
+/// Returns the start of a text, short enough to quote in an error message.
+pub fn shorten(text: &str) -> String {
     text.chars().take(80).collect()
 }
 

@@ -12,7 +12,7 @@ use crate::calico::{
     BgpConfiguration, BgpFilter, BgpPeer, CalicoNode, Checked, IpPool, IpReservation, IpamConfiguration,
     Remark, refusal_in_file,
 };
-use crate::kubernetes::{Namespace, Pod, ServiceAccount};
+use crate::core_v1::{Namespace, Pod, ServiceAccount};
 use crate::meta::{Annotations, Source};
 use crate::network::{ClusterNetwork, NetworkError};
 use crate::policy::NetworkPolicy;

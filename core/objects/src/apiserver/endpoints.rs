@@ -101,7 +101,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::kubernetes::NamedPort;
+    use crate::core_v1::NamedPort;
 
     fn published(labels: usize) -> PublishedEndpoint {
         let labels: Labels = (0..labels)

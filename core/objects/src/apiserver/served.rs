@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use tartan_model::{NameError, PodName};
 
 use crate::calico::{Checked, refusal};
+use crate::core_v1::PodObject;
 use crate::erased;
-use crate::kubernetes::PodObject;
 use crate::label::MAX_LABELS;
 use crate::network::ClusterNetwork;
 use crate::object::{Object, ObjectKind, ObjectReader, PolicyObject};
@@ -129,7 +129,7 @@ mod tests {
     use serde_json::Map;
 
     use super::*;
-    use crate::kubernetes::NamespaceObject;
+    use crate::core_v1::NamespaceObject;
     use crate::network::EgressToNode;
     use crate::policy::Direction;
 

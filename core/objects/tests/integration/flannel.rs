@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use insta::assert_snapshot;
 use proptest::prelude::*;
-use tartan_api::flannel::{MAX_CONF, import, within};
-use tartan_api::object::parse;
+use tartan_objects::flannel::{MAX_CONF, import, within};
+use tartan_objects::object::parse;
 
 /// What is printed for a configuration: the network on the standard output, words and errors on the other.
 fn told(text: &str) -> String {

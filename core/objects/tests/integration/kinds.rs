@@ -2,10 +2,10 @@
 
 use insta::assert_snapshot;
 use proptest::prelude::*;
-use tartan_api::endpoint::PublishedEndpoint;
-use tartan_api::kubernetes::PodObject;
-use tartan_api::object::{MAX_OBJECT, MAX_TEXT, Object, ObjectKind, parse};
-use tartan_api::policy::{MAX_PARTS, MAX_RULES};
+use tartan_objects::core_v1::PodObject;
+use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::object::{MAX_OBJECT, MAX_TEXT, Object, ObjectKind, parse};
+use tartan_objects::policy::{MAX_PARTS, MAX_RULES};
 
 const POLICY: &str =
     "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: web, namespace: shop}\n";

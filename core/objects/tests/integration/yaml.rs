@@ -1,11 +1,11 @@
 //! Values in YAML: what they are read as, whatever they look like, and where mistakes are reported.
 
 use serde_json::json;
-use tartan_api::istio::AuthorizationPolicy;
-use tartan_api::kubernetes::Pod;
-use tartan_api::network::{ClusterNetwork, MtuChoice};
-use tartan_api::object::{Object, PolicyObject, from_yaml, parse};
 use tartan_model::Encryption;
+use tartan_objects::core_v1::Pod;
+use tartan_objects::istio::AuthorizationPolicy;
+use tartan_objects::network::{ClusterNetwork, MtuChoice};
+use tartan_objects::object::{Object, PolicyObject, from_yaml, parse};
 
 const NETWORK: &str =
     "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\nspec:\n";

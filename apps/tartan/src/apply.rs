@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, ConditionRow, NodeRow, Status};
-use tartan_model::PolicyObjectKind;
 use tartan_objects::network::Network;
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::ask::{Agent, SERVICE};
 use crate::output::say;

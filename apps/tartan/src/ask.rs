@@ -8,8 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tartan_api::explain::{Explain, Explanation};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
-use tartan_model::PolicyObjectKind;
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::kubectl::AgentPod;
 use crate::waiting::waiting_for;

@@ -8,9 +8,7 @@ use serde_json::Value;
 use tartan_model::Name;
 use tartan_objects::calico::{self, Remark};
 use tartan_objects::meta::Source;
-use tartan_objects::object::{
-    self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind, PolicyObject,
-};
+use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, ObjectError, ObjectKind};
 
 use crate::ask::SERVICE;
 use crate::items::{self, Part};
@@ -280,22 +278,7 @@ fn short(text: &str) -> String {
 fn in_namespace(mut object: Object, head: &Head, how: &Reading) -> Result<Object, String> {
     let Some(wanted) = &how.namespace else { return Ok(object) };
     let written = head.metadata.as_ref().and_then(|metadata| metadata.namespace.as_deref());
-    let place = match &mut object {
-        Object::NetworkPolicy(policy) => Some(&mut policy.metadata.namespace),
-        Object::Pod(pod) => Some(&mut pod.metadata.namespace),
-        Object::ServiceAccount(account) => Some(&mut account.metadata.namespace),
-        Object::Policy(object) => namespace_of(object),
-        Object::ClusterNetwork(_)
-        | Object::Namespace(_)
-        | Object::BgpConfiguration(_)
-        | Object::BgpPeer(_)
-        | Object::BgpFilter(_)
-        | Object::Node(_)
-        | Object::IpPool(_)
-        | Object::IpReservation(_)
-        | Object::IpamConfiguration(_) => None,
-    };
-    let Some(place) = place else { return Ok(object) };
+    let Some(place) = object.namespace_mut() else { return Ok(object) };
     match written.filter(|written| !written.is_empty()) {
         Some(written) if written != wanted.as_str() => Err(format!(
             "it is in namespace {}, not in {wanted}: leave out -n, or correct one of them",
@@ -305,27 +288,6 @@ fn in_namespace(mut object: Object, head: &Head, how: &Reading) -> Result<Object
             *place = wanted.clone();
             Ok(object)
         }
-    }
-}
-
-/// The namespace of an object that policies are made of; None if it lives in none.
-fn namespace_of(object: &mut PolicyObject) -> Option<&mut Name> {
-    match object {
-        PolicyObject::CalicoNetworkPolicy(policy) => Some(&mut policy.metadata.namespace),
-        PolicyObject::StagedNetworkPolicy(policy) => Some(&mut policy.metadata.namespace),
-        PolicyObject::StagedKubernetesNetworkPolicy(policy) => Some(&mut policy.metadata.namespace),
-        PolicyObject::NetworkSet(set) => Some(&mut set.metadata.namespace),
-        PolicyObject::Service(service) => Some(&mut service.metadata.namespace),
-        PolicyObject::AuthorizationPolicy(policy) => Some(&mut policy.metadata.namespace),
-        PolicyObject::GlobalNetworkPolicy(_)
-        | PolicyObject::StagedGlobalNetworkPolicy(_)
-        | PolicyObject::Tier(_)
-        | PolicyObject::GlobalNetworkSet(_)
-        | PolicyObject::HostEndpoint(_)
-        | PolicyObject::Profile(_)
-        | PolicyObject::ClusterNetworkPolicy(_)
-        | PolicyObject::FelixConfiguration(_)
-        | PolicyObject::KubeControllersConfiguration(_) => None,
     }
 }
 

@@ -2,7 +2,6 @@
 
 mod filters;
 mod gaps;
-mod objects;
 mod sessions;
 
 use std::collections::BTreeMap;
@@ -14,7 +13,7 @@ use tartan_bgp::bfd::{Timing, Watch};
 use tartan_bgp::{AnyCommunity, Asn, PeerConfig, Role, SpeakerConfig};
 use tartan_dataplane::{NextHop, NextHops, Route};
 use tartan_model::{Cidr, Encryption, Family, InterfaceAddress, Mtu, Node, NodeId, Pool};
-use tartan_objects::calico::{BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
+use tartan_objects::calico::{self, BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
 use tartan_objects::network::{Bgp, BgpRole, BgpRouter, Network};
 use tartan_objects::secret::SecretKeyRef;
 use tartan_rib::Bounds;
@@ -24,7 +23,6 @@ use crate::{Choice, PeerRoutes, Scope, World};
 use sessions::Sessions;
 
 pub use gaps::SessionGap;
-pub(crate) use objects::BgpObjects;
 
 /// After how many seconds without a message a peer is taken to be dead.
 const HOLD_TIME: u16 = 90;
@@ -130,7 +128,7 @@ impl World {
     pub(crate) fn bgp_routers(&self) -> impl Iterator<Item = IpAddr> {
         let of_networks = self.bgp_networks().flat_map(|(_, bgp)| &bgp.peers).map(|router| router.address);
         let is_spoken = self.bgp_networks().next().is_some();
-        let written = self.bgp.peers.values().filter_map(|peer| peer.spec.peer_ip);
+        let written = self.objects.all::<calico::BgpPeer>().filter_map(|peer| peer.spec.peer_ip);
         of_networks.chain(written.filter(move |_| is_spoken).map(|PeerAddress(address)| address))
     }
 
@@ -143,9 +141,9 @@ impl World {
 
     /// What this node announces: its blocks, and the ranges of Services.
     pub fn bgp_prefixes(&self) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
-        let own = self.configuration(&format!("{OF_NODE}{}", self.name));
+        let own = self.objects.bgp_configuration(&format!("{OF_NODE}{}", self.name));
         let own = own.filter(|own| !own.prefix_advertisements.is_empty());
-        let advertisements = own.or_else(|| self.configuration(GLOBAL));
+        let advertisements = own.or_else(|| self.objects.bgp_configuration(GLOBAL));
         let communities = |prefix: &Cidr| {
             let values = advertisements.into_iter().flat_map(|spec| spec.communities_of(prefix));
             values.map(filters::community).collect()
@@ -165,12 +163,13 @@ impl World {
     /// The ranges of Services, and addresses in them that have an endpoint here only, unless routers outside must not send this node
     /// what is for them.
     fn announced_services(&self) -> impl Iterator<Item = Cidr> {
-        let is_left_out = |own: &Node| self.node_labels(own).get(NO_SERVICES).is_some_and(|it| it == "true");
+        let is_left_out =
+            |own: &Node| self.objects.node_labels(own).get(NO_SERVICES).is_some_and(|it| it == "true");
         let own = self.own_node().filter(|own| !is_left_out(own));
-        let configuration = own.and_then(|_| self.configuration(GLOBAL));
+        let configuration = own.and_then(|_| self.objects.bgp_configuration(GLOBAL));
         let ranges = move || configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges);
         let is_announced = move |address: &&IpAddr| ranges().any(|range| range.contains(**address));
-        let local = self.bgp.local_services.iter().filter(is_announced).map(|address| Cidr::host(*address));
+        let local = self.local_services.iter().filter(is_announced).map(|address| Cidr::host(*address));
         configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges).chain(local)
     }
 

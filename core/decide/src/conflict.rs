@@ -1,14 +1,12 @@
 //! What keeps a network from being served: it contradicts the underlay or another network.
 
-use std::sync::Arc;
-
 use tartan_model::{Cidr, InterfaceAddress, NetworkName, Path, Pool, Vni};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use thiserror::Error;
 
 use crate::World;
-use crate::pools::overlap;
+use crate::pools::{ip_pools, overlap};
 
 /// The most pools of all networks together: each pair of pools of two networks is looked out for.
 pub const MOST_POOLS: usize = 128;
@@ -108,8 +106,8 @@ impl World {
     pub fn conflicts(&self, networks: &[Network], pools: &[IpPool]) -> Option<(NetworkName, Conflict)> {
         let mut written = self.written.clone();
         written.extend(networks.iter().map(|network| (network.name.clone(), network.clone())));
-        let mut objects = self.pool_objects.pools.clone();
-        objects.extend(pools.iter().map(|pool| (pool.metadata.name.clone(), Arc::new(pool.clone()))));
+        let mut objects = ip_pools(&self.objects);
+        objects.extend(pools.iter().map(|pool| (&pool.metadata.name, pool)));
         let after = self.composed(&written, &objects);
         let has_pools = |network: &Network| !pools.is_empty() && !network.pool_options.is_empty();
         let is_applied = |network: &Network| networks.iter().any(|applied| applied.name == network.name);

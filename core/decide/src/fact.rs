@@ -9,16 +9,14 @@ use tartan_ipam::IpamError;
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
     NetnsPlace, NetworkName, NoUplink, Node, NodeId, ObjectName, Path, PathFault, PodName, PolicyName,
-    PolicyObjectKind, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
-};
-use tartan_objects::calico::{
-    self, BgpConfiguration, BgpFilter, CalicoNode, IpPool, IpReservation, IpamConfiguration,
+    RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::label::Labels;
-use tartan_objects::network::{EgressToNode, Network, Transport};
-use tartan_objects::object::PolicyObject;
+use tartan_objects::meta::ObjectMeta;
+use tartan_objects::network::{EgressToNode, Network, NetworkError, Transport};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_paths::PathState;
@@ -83,22 +81,10 @@ pub enum Update {
     ServiceBackends(ObjectName, Option<Vec<Backend>>),
     /// Where the cluster's state is kept, and at port 53 the resolvers that find it.
     StoreServers(BTreeSet<SocketAddr>),
-    /// A BGPConfiguration in the store, or that it is gone.
-    BgpConfiguration(Name, Option<Arc<BgpConfiguration>>),
+    /// An object of a kind that has no variant of its own here, or `None` if it was deleted.
+    Object(ObjectKey, Option<Arc<Object>>),
     /// The addresses of Services that only nodes with an endpoint accept traffic for, and that this node has one of.
     LocalServices(BTreeSet<IpAddr>),
-    /// A BGPPeer in the store, or that it is gone.
-    BgpPeer(Name, Option<Arc<calico::BgpPeer>>),
-    /// A BGPFilter in the store, or that it is gone.
-    BgpFilter(Name, Option<Arc<BgpFilter>>),
-    /// What people write about a node in the store, or that it is gone; the node itself may go on.
-    NodeObject(Name, Option<Arc<CalicoNode>>),
-    /// An IPPool in the store, or that it is gone.
-    IpPool(Name, Option<Arc<IpPool>>),
-    /// An IPReservation in the store, or that it is gone.
-    IpReservation(Name, Option<Arc<IpReservation>>),
-    /// An IPAMConfiguration in the store, or that it is gone.
-    IpamConfiguration(Name, Option<Arc<IpamConfiguration>>),
     /// What a node has published of a pod's interface, this node included, or that it has taken it away.
     Endpoint(NodeId, AttachmentKey, Option<PublishedEndpoint>),
     /// All that another node has published of its pods' interfaces.
@@ -154,6 +140,76 @@ pub enum Update {
     Detach(AttachmentKey),
     /// The kernel has shut a leaving pod's interface, or it never came to be.
     Shut(AttachmentKey),
+}
+
+impl Update {
+    /// Returns the update for an object that was created or changed.
+    ///
+    /// # Errors
+    /// Fails if the object is an invalid ClusterNetwork.
+    pub fn from_object(object: Object) -> Result<Update, NetworkError> {
+        Ok(match object {
+            Object::ClusterNetwork(object) => {
+                let network = object.resolve()?;
+                Update::Network(network.name.clone(), Some(network))
+            }
+            Object::NetworkPolicy(policy) => {
+                let ObjectMeta { namespace, name, .. } = policy.metadata.clone();
+                Update::Policy(PolicyName { namespace, name }, Some(Arc::new(policy)))
+            }
+            Object::Namespace(namespace) => {
+                Update::Namespace(namespace.metadata.name.clone(), Some(namespace.into()))
+            }
+            Object::Pod(pod) => {
+                let ObjectMeta { namespace, name, .. } = pod.metadata.clone();
+                Update::Pod(PodName { namespace, name }, Some(pod.into()))
+            }
+            Object::ServiceAccount(account) => {
+                let ObjectMeta { namespace, name, labels, .. } = account.metadata;
+                Update::ServiceAccount(ServiceAccountName { namespace, name }, Some(labels))
+            }
+            Object::Policy(object) => {
+                Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
+            }
+            object => Update::Object(object.key(), Some(Arc::new(object))),
+        })
+    }
+
+    /// Returns the update for an object that was deleted.
+    pub fn deleted(key: ObjectKey) -> Update {
+        if let Some(network) = key.network_name() {
+            return Update::Network(network, None);
+        }
+        let ObjectName { namespace, name } = key.name.clone();
+        match (key.kind, namespace) {
+            (ObjectKind::NetworkPolicy, Some(namespace)) => {
+                Update::Policy(PolicyName { namespace, name }, None)
+            }
+            (ObjectKind::Namespace, _) => Update::Namespace(name, None),
+            (ObjectKind::Pod, Some(namespace)) => Update::Pod(PodName { namespace, name }, None),
+            (ObjectKind::ServiceAccount, Some(namespace)) => {
+                Update::ServiceAccount(ServiceAccountName { namespace, name }, None)
+            }
+            (ObjectKind::Policy(kind), _) => Update::PolicyObject(kind, key.name, None),
+            _ => Update::Object(key, None),
+        }
+    }
+
+    /// Returns the key of the object that this update changes or deletes, or `None` if it is not about an object.
+    pub fn object_key(&self) -> Option<ObjectKey> {
+        match self {
+            Update::Network(name, _) => Some(ObjectKey::network(name)),
+            Update::Policy(name, _) => ObjectKey::new(ObjectKind::NetworkPolicy, &name.to_string()),
+            Update::Namespace(name, _) => Some(ObjectKey::global(ObjectKind::Namespace, name.clone())),
+            Update::Pod(name, _) => ObjectKey::new(ObjectKind::Pod, &name.to_string()),
+            Update::ServiceAccount(name, _) => ObjectKey::new(ObjectKind::ServiceAccount, &name.to_string()),
+            Update::PolicyObject(kind, name, _) => {
+                Some(ObjectKey { kind: (*kind).into(), name: name.clone() })
+            }
+            Update::Object(key, _) => Some(key.clone()),
+            _ => None,
+        }
+    }
 }
 
 /// What the runtime wants for a pod, with the chance that its choices need.

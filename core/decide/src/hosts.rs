@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use tartan_dataplane::policy as rows;
 use tartan_dataplane::policy::{Direction, Judgement, Open, PolicyRow, Stage};
-use tartan_model::{IfName, Name, Node, NodeId, NodeName, ObjectName, PolicyObjectKind};
+use tartan_model::{IfName, Name, Node, NodeId, NodeName, ObjectName};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
 use tartan_objects::endpoint::selectable;
 use tartan_objects::label::Labels;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_policy::form::Endpoint;
 use tartan_policy::{DEFAULT_ALLOW, HostIdentity, host_endpoint};
 
@@ -162,7 +162,7 @@ impl World {
                 profiles: vec![profile],
                 ports: Vec::new(),
             };
-            let labels = selectable(&self.node_labels(node));
+            let labels = selectable(&self.objects.node_labels(node));
             found.insert(name.clone(), self.host(&name, &spec, &labels, Some(node)));
         }
         found

@@ -17,8 +17,8 @@ use crate::aliases::{Alias, AliasKind, Aliases};
 use crate::holder::Holder;
 use crate::hosts::Hosts;
 use crate::lower::link_local_of;
-use crate::objects::Shared;
 use crate::proxies::Proxies;
+use crate::workloads::Shared;
 use crate::{Condition, Effects, Record, Scope, World};
 
 /// The rules, and who they have heard of.

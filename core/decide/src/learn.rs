@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use tartan_model::{KNOWN_KINDS, Mac, NetworkName, NoUplink, Node, NodeId, Path, Uplink};
 use tartan_objects::network::Network;
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_paths::PathState;
 
 use crate::fact::dirty;
-use crate::objects::put;
+use crate::workloads::put;
 use crate::{Effects, Record, Refused, Scope, Update, World};
 
 impl World {
@@ -110,30 +112,12 @@ impl World {
                 self.note_own_hosts();
                 Effects::default()
             }
-            Update::BgpConfiguration(name, it) => {
-                self.learn_bgp(|bgp| put(&mut bgp.configurations, name, it))
+            Update::LocalServices(addresses) if addresses == self.local_services => Effects::default(),
+            Update::LocalServices(addresses) => {
+                self.local_services = addresses;
+                self.learn_bgp()
             }
-            Update::LocalServices(addresses) => self.learn_bgp(|bgp| {
-                let changed = bgp.local_services != addresses;
-                bgp.local_services = addresses;
-                changed
-            }),
-            Update::BgpPeer(name, it) => self.learn_bgp(|bgp| put(&mut bgp.peers, name, it)),
-            Update::BgpFilter(name, it) => self.learn_bgp(|bgp| put(&mut bgp.filters, name, it)),
-            Update::NodeObject(name, it) => {
-                let is_own = name.as_str() == self.name.as_str();
-                self.policy_state.hosts.note(name.as_str());
-                let learned = self.learn_bgp(|bgp| put(&mut bgp.nodes, name, it));
-                // This node's labels decide which IPPools it may use.
-                if is_own { self.compose_networks(learned) } else { learned }
-            }
-            Update::IpPool(name, it) => self.learn_pools(|objects| put(&mut objects.pools, name, it)),
-            Update::IpReservation(name, it) => {
-                self.learn_pools(|objects| put(&mut objects.reservations, name, it))
-            }
-            Update::IpamConfiguration(name, it) => {
-                self.learn_pools(|objects| put(&mut objects.configurations, name, it))
-            }
+            Update::Object(key, object) => self.learn_object(key, object),
             Update::Endpoint(node, key, published) => self.learn_published(node, key, published),
             Update::Endpoints(node, all) => self.learn_all_published(node, all),
             Update::Block(network, block, owner) => self.learn_block(network, block, owner),
@@ -184,6 +168,31 @@ impl World {
             Update::Detach(key) => self.detach(key),
             Update::Shut(key) => self.shut(key),
         })
+    }
+
+    fn learn_object(&mut self, key: ObjectKey, object: Option<Arc<Object>>) -> Effects {
+        if !self.objects.set(key.clone(), object) {
+            return Effects::default();
+        }
+        match key.kind {
+            ObjectKind::IpPool | ObjectKind::IpReservation | ObjectKind::IpamConfiguration => {
+                self.learn_pools()
+            }
+            ObjectKind::Node => {
+                let name = key.name.name.as_str();
+                self.policy_state.hosts.note(name);
+                let learned = self.learn_bgp();
+                // This node's labels decide which IPPools it may use.
+                if name == self.name.as_str() { self.compose_networks(learned) } else { learned }
+            }
+            _ => self.learn_bgp(),
+        }
+    }
+
+    fn learn_bgp(&mut self) -> Effects {
+        // Whether BGP is spoken decides about open ports.
+        self.note_own_hosts();
+        dirty([Scope::Node])
     }
 
     /// An uplink that is gone for a while keeps its place: what stands on it is not torn down.

@@ -1,5 +1,6 @@
 //! The one decision: what this node knows ([`World`]), how it comes to know it ([`World::apply`]), what follows
 //! from it ([`World::decide`]) and what that means for the kernel ([`lower`]).
+#![allow(missing_docs, reason = "items whose name says everything have no comment")]
 
 mod aliases;
 mod attach;
@@ -38,6 +39,7 @@ mod running;
 mod segment;
 mod sleeve;
 mod survey;
+mod workloads;
 mod world;
 
 pub use bgp::{BgpPeer, RouteFacts, SessionGap};
@@ -57,7 +59,7 @@ pub use explain::{Unexplained, Ways};
 pub use fact::{Attach, Effects, Record, Refused, Update};
 pub use forecast::Forecast;
 pub use lower::{GATEWAY_IPV4, GATEWAY_IPV6, inside, is_learned, is_retried, lower};
-pub use objects::RemoteEndpoint;
+pub use objects::Objects;
 pub use paths::Seal;
 pub use report::{Probed, added, report_route, worst};
 pub use request::AddressRequest;
@@ -70,4 +72,5 @@ pub use tartan_policy::Touched;
 pub use tartan_policy::call::{Call, HttpCall};
 pub use tartan_policy::calls::Calls;
 pub use tartan_policy::explain::Step;
+pub use workloads::RemoteEndpoint;
 pub use world::{Attached, Phase, Scope, World};

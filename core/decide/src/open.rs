@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use tartan_dataplane::policy::{Direction, Open};
-use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, PolicyObjectKind, ProtocolNumber};
+use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, ProtocolNumber};
 use tartan_objects::calico::{FailsafePort, FelixSpec};
 use tartan_objects::network::Network;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_policy::explain::Flow;
 
 use crate::World;

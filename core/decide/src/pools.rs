@@ -4,7 +4,6 @@
 //! cluster gives this node's pods by itself takes the place of the pool that it is in.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use tartan_model::{Cidr, Name, NetworkName, Path, Pool};
 use tartan_objects::calico::{
@@ -13,66 +12,42 @@ use tartan_objects::calico::{
 use tartan_objects::network::{Network, PoolOptions};
 
 use crate::fact::dirty;
-use crate::{Condition, Conflict, Effects, Scope, World};
+use crate::{Condition, Conflict, Effects, Objects, Scope, World};
 
 /// The network whose pods Kubernetes may give ranges to.
 const OF_CLUSTER: &str = "default";
 
-/// The objects that people write about pods' addresses, by name.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct PoolObjects {
-    pub(crate) pools: BTreeMap<Name, Arc<IpPool>>,
-    pub(crate) reservations: BTreeMap<Name, Arc<IpReservation>>,
-    pub(crate) configurations: BTreeMap<Name, Arc<IpamConfiguration>>,
-    /// The ranges of all IPReservations, which share nothing.
-    reserved: Vec<Cidr>,
-}
+/// IPPools by name.
+pub(crate) type IpPools<'a> = BTreeMap<&'a Name, &'a IpPool>;
 
-impl PoolObjects {
-    /// How many there are.
-    pub(crate) fn count(&self) -> usize {
-        self.pools.len() + self.reservations.len() + self.configurations.len()
-    }
+pub(crate) fn ip_pools(objects: &Objects) -> IpPools<'_> {
+    objects.all::<IpPool>().map(|pool| (&pool.metadata.name, pool)).collect()
 }
 
 impl World {
-    /// Changes these objects.
-    pub(crate) fn learn_pools(&mut self, change: impl FnOnce(&mut PoolObjects) -> bool) -> Effects {
-        if !change(&mut self.pool_objects) {
-            return Effects::default();
-        }
-        let reservations = self.pool_objects.reservations.values();
+    pub(crate) fn learn_pools(&mut self) -> Effects {
+        let reservations = self.objects.all::<IpReservation>();
         let ranges = reservations.flat_map(|it| &it.spec.reserved_cidrs).map(|ReservedRange(range)| *range);
-        self.pool_objects.reserved = Cidr::aggregate(ranges);
+        self.reserved = Cidr::aggregate(ranges);
         let networks = self.networks.keys().cloned().map(Scope::Network);
         let learned = dirty(networks.chain([Scope::Node]));
         self.compose_networks(learned)
     }
 
-    /// The IPPool of this name.
-    pub fn ip_pool(&self, name: &Name) -> Option<&Arc<IpPool>> {
-        self.pool_objects.pools.get(name)
-    }
-
-    /// The IPReservation of this name.
-    pub fn ip_reservation(&self, name: &Name) -> Option<&Arc<IpReservation>> {
-        self.pool_objects.reservations.get(name)
-    }
-
-    /// The IPAMConfiguration of this name.
-    pub fn ipam_configuration(&self, name: &Name) -> Option<&Arc<IpamConfiguration>> {
-        self.pool_objects.configurations.get(name)
+    /// Returns the labels of this node, also while it has no place among the others.
+    pub(crate) fn this_nodes_labels(&self) -> BTreeMap<String, String> {
+        self.objects.merge_node_labels(&self.name, &self.own_labels)
     }
 
     /// The ranges from which pods of a network do not get addresses unless they ask for one; they share nothing.
     pub(crate) fn reserved_ranges(&self, network: &NetworkName) -> &[Cidr] {
-        if self.has_ip_pools(network) { &self.pool_objects.reserved } else { &[] }
+        if self.has_ip_pools(network) { &self.reserved } else { &[] }
     }
 
     /// What the IPAMConfiguration says about a network.
     pub(crate) fn ipam_rules(&self, network: &NetworkName) -> Option<&IpamConfigurationSpec> {
-        let mut all = self.pool_objects.configurations.values().filter(|_| self.has_ip_pools(network));
-        all.find(|it| it.metadata.name.as_str() == GLOBAL).map(|it| &it.spec)
+        let configuration = self.objects.named::<IpamConfiguration>(GLOBAL);
+        configuration.filter(|_| self.has_ip_pools(network)).map(|it| &it.spec)
     }
 
     /// Whether a network is the one that these objects are about.
@@ -82,7 +57,7 @@ impl World {
 
     /// Learns what the networks are, after an object that has a part in them has changed. `learned` is what else came of that.
     pub(crate) fn compose_networks(&mut self, mut learned: Effects) -> Effects {
-        let mut composed = self.composed(&self.written, &self.pool_objects.pools);
+        let mut composed = self.composed(&self.written, &ip_pools(&self.objects));
         let names: BTreeSet<NetworkName> = self.networks.keys().chain(composed.keys()).cloned().collect();
         for name in names {
             let network = composed.remove(&name);
@@ -97,7 +72,7 @@ impl World {
     pub(crate) fn composed(
         &self,
         written: &BTreeMap<NetworkName, Network>,
-        pools: &BTreeMap<Name, Arc<IpPool>>,
+        pools: &IpPools<'_>,
     ) -> BTreeMap<NetworkName, Network> {
         let (pools, labels) = (UsedPools::of(pools), self.this_nodes_labels());
         let owner = first_by_bgp(written);
@@ -140,7 +115,7 @@ impl World {
 
     /// IPPools that are not used, as they share addresses with others.
     pub(crate) fn overlapping_pools(&self) -> Vec<Condition> {
-        let pairs = UsedPools::of(&self.pool_objects.pools).overlapping.into_iter();
+        let pairs = UsedPools::of(&ip_pools(&self.objects)).overlapping.into_iter();
         let pairs = pairs.map(|(pool, other)| (pool.clone(), other.clone()));
         pairs.map(|(pool, other)| Condition::PoolOverlap { pool, other }).collect()
     }
@@ -158,7 +133,7 @@ fn narrowed(pool: &Pool, range: Cidr) -> Option<Pool> {
 }
 
 /// What two IPPools have against each other, if one of them is among those that are applied.
-pub(crate) fn overlap(pools: &BTreeMap<Name, Arc<IpPool>>, applied: &[IpPool]) -> Option<Conflict> {
+pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool]) -> Option<Conflict> {
     let is_applied = |name: &Name| applied.iter().any(|pool| pool.metadata.name == *name);
     let mut overlapping = UsedPools::of(pools).overlapping.into_iter();
     let (pool, before) = overlapping.find(|(pool, before)| is_applied(pool) || is_applied(before))?;
@@ -189,9 +164,9 @@ struct UsedPool<'a> {
 }
 
 impl<'a> UsedPools<'a> {
-    fn of(objects: &'a BTreeMap<Name, Arc<IpPool>>) -> UsedPools<'a> {
+    fn of(objects: &IpPools<'a>) -> UsedPools<'a> {
         let mut pools = UsedPools::default();
-        for (name, object) in objects {
+        for (&name, &object) in objects {
             let spec = &object.spec;
             let Some(pool) = spec.pool().filter(|_| spec.is_for_pods()) else { continue };
             let mut before = pools.used.iter();

@@ -11,7 +11,7 @@ use tartan_policy::Touched;
 use tartan_policy::form::Endpoint as Known;
 
 use crate::fact::dirty;
-use crate::objects::put;
+use crate::workloads::put;
 use crate::{Condition, Effects, Names, Phase, Scope, World};
 
 /// What is known of proxies.

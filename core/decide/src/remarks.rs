@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use tartan_model::{Attachment, Encryption, KNOWN_KINDS, Node, PolicyObjectKind};
-use tartan_objects::object::ObjectKind;
+use tartan_model::{Attachment, Encryption, KNOWN_KINDS, Node};
+use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_policy::Remark;
 
-use crate::objects::ENFORCED;
 use crate::segment::EVALUATES_STRAYS;
+use crate::workloads::ENFORCED;
 use crate::{Condition, Names, Scope, World};
 
 impl World {

@@ -37,7 +37,7 @@ impl World {
             this: node.id == self.this,
             blocks: self.all_blocks_of(&node.id),
             calls_pods_from: self.pod_sources_of(&node.id),
-            labels: self.node_labels(node),
+            labels: self.objects.node_labels(node),
             knows: node.knows,
         };
         sorted(self.nodes().map(row).collect(), |row: &NodeRow| row.name.clone())

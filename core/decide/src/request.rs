@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family, Name, NetworkName, NoUplink, PodName, Pool, PoolAccess, Runtime};
-use tartan_objects::calico::{AddressAnnotations, ObjectSelector};
+use tartan_objects::calico::{AddressAnnotations, IpPool, ObjectSelector};
 use tartan_objects::label::texts;
 use tartan_objects::network::Network;
 
@@ -289,7 +289,7 @@ impl World {
 
     /// The pool that an annotation names, by the name of an IPPool or by its range.
     fn named_pool(&self, network: &Network, family: Family, text: &str) -> Result<Cidr, Refused> {
-        let object = text.parse::<Name>().ok().and_then(|name| self.ip_pool(&name));
+        let object = self.objects.named::<IpPool>(text);
         let range = object.map_or_else(|| text.parse().ok(), |object| object.spec.cidr);
         let mut pools = network.pools.iter().filter(|pool| pool.family() == family && !pool.is_closed());
         let found = pools.find(|pool| Some(pool.cidr()) == range).map(Pool::cidr);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tartan_model::{Cidr, PodName};
 
-use crate::objects::put;
+use crate::workloads::put;
 use crate::{Effects, World};
 
 impl World {

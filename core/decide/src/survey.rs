@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{NodeId, PolicyObjectKind};
+use tartan_model::NodeId;
+use tartan_objects::object::PolicyObjectKind;
 use tartan_policy::analysis::{Party, Survey};
 
 use crate::World;

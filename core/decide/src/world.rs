@@ -14,18 +14,17 @@ use tartan_objects::core_v1::{NamedPort, NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::label::Labels;
 use tartan_objects::network::{EgressToNode, MtuChoice, Network, Transport};
+use tartan_objects::object::ObjectKey;
 use tartan_objects::policy::NetworkPolicy;
 use tartan_paths::PathState;
 use tartan_policy::{IdentityId, PeerSetId};
 
-use crate::bgp::BgpObjects;
 use crate::containers::NodesByName;
 use crate::judge::PolicyState;
-use crate::objects::Shared;
 use crate::paths::Seal;
-use crate::pools::PoolObjects;
 use crate::segment::Claims;
-use crate::{AddressRequest, Loan, ReleasedAddress, Reservation};
+use crate::workloads::Shared;
+use crate::{AddressRequest, Loan, Objects, ReleasedAddress, Reservation, Update};
 
 /// What is decided at once, and what a row belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -155,10 +154,9 @@ pub struct World {
     pub(crate) service_accounts: BTreeMap<ServiceAccountName, Labels>,
     /// The servers that keep the cluster's state, and at port 53 the resolvers that find them.
     pub(crate) servers: BTreeSet<SocketAddr>,
-    /// What people write for BGP.
-    pub(crate) bgp: BgpObjects,
-    /// What people write about pods' addresses.
-    pub(crate) pool_objects: PoolObjects,
+    pub(crate) objects: Objects,
+    pub(crate) local_services: BTreeSet<IpAddr>,
+    pub(crate) reserved: Vec<Cidr>,
     /// What each node says of its pods' interfaces, true or not; of this node what the store has.
     pub(crate) published: BTreeMap<NodeId, BTreeMap<AttachmentKey, PublishedEndpoint>>,
     /// Who has which address in the segment over all nodes, if there is one.
@@ -230,8 +228,9 @@ impl World {
             running: BTreeMap::new(),
             service_accounts: BTreeMap::new(),
             servers: BTreeSet::new(),
-            bgp: BgpObjects::default(),
-            pool_objects: PoolObjects::default(),
+            objects: Objects::default(),
+            local_services: BTreeSet::new(),
+            reserved: Vec::new(),
             published: BTreeMap::new(),
             claims,
             labels: Shared::default(),
@@ -246,6 +245,23 @@ impl World {
             lost_claims: BTreeMap::new(),
             in_sync: false,
             policy_state: PolicyState::default(),
+        }
+    }
+
+    pub fn objects(&self) -> &Objects {
+        &self.objects
+    }
+
+    /// Returns true if the World has an object with this key.
+    pub fn has_object(&self, key: &ObjectKey) -> bool {
+        match Update::deleted(key.clone()) {
+            Update::Network(name, _) => self.network(&name).is_some(),
+            Update::Policy(name, _) => self.policy(&name).is_some(),
+            Update::Namespace(name, _) => self.namespace(&name).is_some(),
+            Update::Pod(name, _) => self.pod(&name).is_some(),
+            Update::ServiceAccount(name, _) => self.service_account(&name).is_some(),
+            Update::PolicyObject(kind, name, _) => self.policy_object(kind, &name).is_some(),
+            _ => self.objects.get(key).is_some(),
         }
     }
 

@@ -11,7 +11,6 @@ mod name;
 mod names;
 mod node;
 mod order;
-mod policy_object;
 mod pool;
 mod protocol;
 mod sleeve;
@@ -32,7 +31,6 @@ pub use node::{
     Attachment, AttachmentKey, Endpoint, KNOWN_KINDS, NetnsPlace, Node, NotServed, Path, PathFault,
 };
 pub use order::Order;
-pub use policy_object::PolicyObjectKind;
 pub use pool::{
     MAX_RESERVATIONS, MIN_BLOCK_ADDRESSES, MIN_POOL_ADDRESSES, Pool, PoolAccess, PoolError, Reservation,
 };

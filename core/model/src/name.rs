@@ -325,6 +325,13 @@ pub struct ObjectName {
     pub name: Name,
 }
 
+/// A network's name is a DNS label, so it is always a valid object name.
+impl From<&NetworkName> for Name {
+    fn from(name: &NetworkName) -> Name {
+        Name(name.0.clone())
+    }
+}
+
 impl FromStr for ObjectName {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tartan_model::Name;
 
-use crate::calico::AddressAnnotations;
+use crate::calico::{AddressAnnotations, Checked};
 use crate::erased;
 use crate::istio::note_proxy;
 use crate::label::Labels;
@@ -243,6 +243,10 @@ impl From<Pod> for PodObject {
         }
     }
 }
+
+impl Checked for Namespace {}
+impl Checked for Pod {}
+impl Checked for ServiceAccount {}
 
 #[cfg(test)]
 mod tests {

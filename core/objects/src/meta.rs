@@ -156,6 +156,69 @@ impl ClusterMeta {
     }
 }
 
+/// What the metadata of every kind has in common.
+pub(crate) trait CommonMeta {
+    fn object_name(&self) -> ObjectName;
+
+    fn annotations(&self) -> Option<&Annotations> {
+        None
+    }
+
+    fn annotations_mut(&mut self) -> Option<&mut Annotations> {
+        None
+    }
+
+    fn namespace_mut(&mut self) -> Option<&mut Name> {
+        None
+    }
+}
+
+impl CommonMeta for ObjectMeta {
+    fn object_name(&self) -> ObjectName {
+        ObjectMeta::object_name(self)
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        Some(&self.annotations)
+    }
+
+    fn annotations_mut(&mut self) -> Option<&mut Annotations> {
+        Some(&mut self.annotations)
+    }
+
+    fn namespace_mut(&mut self) -> Option<&mut Name> {
+        Some(&mut self.namespace)
+    }
+}
+
+impl CommonMeta for ClusterMeta {
+    fn object_name(&self) -> ObjectName {
+        ClusterMeta::object_name(self)
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        Some(&self.annotations)
+    }
+
+    fn annotations_mut(&mut self) -> Option<&mut Annotations> {
+        Some(&mut self.annotations)
+    }
+}
+
+impl CommonMeta for NamespaceMeta {
+    fn object_name(&self) -> ObjectName {
+        ObjectName { namespace: None, name: self.name.clone() }
+    }
+
+    fn annotations(&self) -> Option<&Annotations> {
+        Some(&self.annotations)
+    }
+
+    fn annotations_mut(&mut self) -> Option<&mut Annotations> {
+        Some(&mut self.annotations)
+    }
+}
+
 impl Annotations {
     fn is_empty(&self) -> bool {
         *self == Annotations::default()

@@ -8,13 +8,14 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{
-    AddressError, Attachment, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, Path, Pool, PoolAccess,
-    Port, Vni,
+    AddressError, Attachment, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, ObjectName, Path, Pool,
+    PoolAccess, Port, Vni,
 };
 use thiserror::Error;
 
 pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
-use crate::calico::ObjectSelector;
+use crate::calico::{Checked, ObjectSelector};
+use crate::meta::CommonMeta;
 pub use preset::Preset;
 pub use transport::Transport;
 
@@ -64,6 +65,14 @@ pub struct Metadata {
     /// Its name.
     pub name: NetworkName,
 }
+
+impl CommonMeta for Metadata {
+    fn object_name(&self) -> ObjectName {
+        ObjectName { namespace: None, name: (&self.name).into() }
+    }
+}
+
+impl Checked for ClusterNetwork {}
 
 /// The settings of a ClusterNetwork. The reference of objects is generated from the comments of its fields, and of theirs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

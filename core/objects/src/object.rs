@@ -1,25 +1,26 @@
 //! Reading the objects that people write: YAML or JSON, one or several in a text, errors with line and column.
 
+mod define;
+mod json;
+mod key;
 mod kind;
-mod policy;
+mod table;
 mod yaml;
 
+use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
+use tartan_model::Name;
 use thiserror::Error;
 
-use crate::calico::{
-    BgpConfiguration, BgpFilter, BgpPeer, CalicoNode, Checked, IpPool, IpReservation, IpamConfiguration,
-    Remark, refusal_in_file,
-};
-use crate::core_v1::{Namespace, Pod, ServiceAccount};
-use crate::meta::{Annotations, Source};
-use crate::network::{ClusterNetwork, NetworkError};
-use crate::policy::NetworkPolicy;
+use crate::calico::{Checked, Remark, refusal_in_file};
+use crate::meta::Source;
+use crate::network::NetworkError;
 
-pub use kind::{NoKind, ObjectKind};
-pub(crate) use policy::ObjectReader;
-pub use policy::PolicyObject;
+pub(crate) use define::ObjectReader;
+pub use define::ObjectType;
+pub use key::ObjectKey;
+pub use kind::NoKind;
+pub use table::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
 pub use yaml::{AliasBudget, from_yaml, options, reason};
 
 /// The largest text that is read: 1 MiB.
@@ -29,122 +30,29 @@ pub const MAX_OBJECTS: usize = 10_000;
 /// The largest object in bytes of JSON, which stores keep: 1000 KiB.
 pub const MAX_OBJECT: usize = 1000 << 10;
 
-/// An object that people write.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum Object {
-    /// A network of the cluster.
-    ClusterNetwork(ClusterNetwork),
-    /// What pods of a namespace may receive and send.
-    NetworkPolicy(NetworkPolicy),
-    /// A namespace.
-    Namespace(Namespace),
-    /// A pod.
-    Pod(Pod),
-    /// A service account.
-    ServiceAccount(ServiceAccount),
-    /// How nodes speak BGP.
-    BgpConfiguration(BgpConfiguration),
-    /// BGP sessions of nodes.
-    BgpPeer(BgpPeer),
-    /// Rules for routes of BGP.
-    BgpFilter(BgpFilter),
-    /// A node's labels, and its part in BGP.
-    Node(CalicoNode),
-    /// A range that pods get addresses from.
-    IpPool(IpPool),
-    /// Addresses that pods do not get.
-    IpReservation(IpReservation),
-    /// How nodes get blocks, and pods addresses.
-    IpamConfiguration(IpamConfiguration),
-    /// What else policies are made of.
-    Policy(PolicyObject),
-}
-
 impl Object {
-    /// Its kind.
-    pub fn kind(&self) -> ObjectKind {
-        match self {
-            Object::ClusterNetwork(_) => ObjectKind::ClusterNetwork,
-            Object::NetworkPolicy(_) => ObjectKind::NetworkPolicy,
-            Object::Namespace(_) => ObjectKind::Namespace,
-            Object::Pod(_) => ObjectKind::Pod,
-            Object::ServiceAccount(_) => ObjectKind::ServiceAccount,
-            Object::BgpConfiguration(_) => ObjectKind::BgpConfiguration,
-            Object::BgpPeer(_) => ObjectKind::BgpPeer,
-            Object::BgpFilter(_) => ObjectKind::BgpFilter,
-            Object::Node(_) => ObjectKind::Node,
-            Object::IpPool(_) => ObjectKind::IpPool,
-            Object::IpReservation(_) => ObjectKind::IpReservation,
-            Object::IpamConfiguration(_) => ObjectKind::IpamConfiguration,
-            Object::Policy(object) => ObjectKind::Policy(object.kind()),
-        }
-    }
-
-    /// Its name, behind its namespace and a slash if it lives in one.
+    /// Returns `NAME`, or `NAMESPACE/NAME` for a namespaced object.
     pub fn name(&self) -> String {
-        match self {
-            Object::ClusterNetwork(network) => network.metadata.name.to_string(),
-            Object::NetworkPolicy(policy) => policy.metadata.full_name(),
-            Object::Namespace(namespace) => namespace.metadata.name.to_string(),
-            Object::Pod(pod) => pod.metadata.full_name(),
-            Object::ServiceAccount(account) => account.metadata.full_name(),
-            Object::BgpConfiguration(configuration) => configuration.metadata.name.to_string(),
-            Object::BgpPeer(peer) => peer.metadata.name.to_string(),
-            Object::BgpFilter(filter) => filter.metadata.name.to_string(),
-            Object::Node(node) => node.metadata.name.to_string(),
-            Object::IpPool(pool) => pool.metadata.name.to_string(),
-            Object::IpReservation(reservation) => reservation.metadata.name.to_string(),
-            Object::IpamConfiguration(configuration) => configuration.metadata.name.to_string(),
-            Object::Policy(object) => object.name().to_string(),
-        }
+        self.metadata().object_name().to_string()
     }
 
-    /// Where it was written; None if that is not known, as of every ClusterNetwork.
+    /// Returns the object's namespace for changing, or `None` if its kind has no namespaces.
+    pub fn namespace_mut(&mut self) -> Option<&mut Name> {
+        self.metadata_mut().namespace_mut()
+    }
+
+    /// Returns the file and line that the object was applied from. A ClusterNetwork does not record them.
     pub fn source(&self) -> Option<&Source> {
-        let annotations = match self {
-            Object::ClusterNetwork(_) => return None,
-            Object::NetworkPolicy(policy) => &policy.metadata.annotations,
-            Object::Namespace(namespace) => &namespace.metadata.annotations,
-            Object::Pod(pod) => &pod.metadata.annotations,
-            Object::ServiceAccount(account) => &account.metadata.annotations,
-            Object::BgpConfiguration(configuration) => &configuration.metadata.annotations,
-            Object::BgpPeer(peer) => &peer.metadata.annotations,
-            Object::BgpFilter(filter) => &filter.metadata.annotations,
-            Object::Node(node) => &node.metadata.annotations,
-            Object::IpPool(pool) => &pool.metadata.annotations,
-            Object::IpReservation(reservation) => &reservation.metadata.annotations,
-            Object::IpamConfiguration(configuration) => &configuration.metadata.annotations,
-            Object::Policy(object) => object.annotations(),
-        };
-        annotations.applied_from.as_ref()
+        self.metadata().annotations()?.applied_from.as_ref()
     }
 
-    /// The same, written there.
+    /// Records the file and line that the object is applied from.
     #[must_use]
     pub fn from_source(mut self, source: Option<Source>) -> Object {
-        if let Some(annotations) = self.annotations() {
+        if let Some(annotations) = self.metadata_mut().annotations_mut() {
             annotations.applied_from = source;
         }
         self
-    }
-
-    fn annotations(&mut self) -> Option<&mut Annotations> {
-        Some(match self {
-            Object::ClusterNetwork(_) => return None,
-            Object::NetworkPolicy(policy) => &mut policy.metadata.annotations,
-            Object::Namespace(namespace) => &mut namespace.metadata.annotations,
-            Object::Pod(pod) => &mut pod.metadata.annotations,
-            Object::ServiceAccount(account) => &mut account.metadata.annotations,
-            Object::BgpConfiguration(configuration) => &mut configuration.metadata.annotations,
-            Object::BgpPeer(peer) => &mut peer.metadata.annotations,
-            Object::BgpFilter(filter) => &mut filter.metadata.annotations,
-            Object::Node(node) => &mut node.metadata.annotations,
-            Object::IpPool(pool) => &mut pool.metadata.annotations,
-            Object::IpReservation(reservation) => &mut reservation.metadata.annotations,
-            Object::IpamConfiguration(configuration) => &mut configuration.metadata.annotations,
-            Object::Policy(object) => object.annotations_mut(),
-        })
     }
 
     /// Whether it says the same as another, wherever the two were written.
@@ -285,34 +193,17 @@ impl Document<'_> {
     fn object(&self, file: &str) -> Result<Object, ObjectError> {
         let head: Head = self.read(file)?;
         let kind = ObjectKind::of(head.api_version.as_deref(), &head.kind);
-        let object = match kind.ok_or_else(|| self.unknown(file, &head))? {
-            ObjectKind::ClusterNetwork => Object::ClusterNetwork(self.network(file)?),
-            ObjectKind::NetworkPolicy => Object::NetworkPolicy(self.read(file)?),
-            ObjectKind::Namespace => Object::Namespace(self.read(file)?),
-            ObjectKind::Pod => Object::Pod(self.read(file)?),
-            ObjectKind::ServiceAccount => Object::ServiceAccount(self.read(file)?),
-            ObjectKind::BgpConfiguration => Object::BgpConfiguration(self.checked(file)?),
-            ObjectKind::BgpPeer => Object::BgpPeer(self.checked(file)?),
-            ObjectKind::BgpFilter => Object::BgpFilter(self.checked(file)?),
-            ObjectKind::Node => Object::Node(self.checked(file)?),
-            ObjectKind::IpPool => Object::IpPool(self.checked(file)?),
-            ObjectKind::IpReservation => Object::IpReservation(self.checked(file)?),
-            ObjectKind::IpamConfiguration => Object::IpamConfiguration(self.checked(file)?),
-            ObjectKind::Policy(kind) => Object::Policy(PolicyObject::read(kind, &InFile(self, file))?),
-        };
+        let object = Object::read(kind.ok_or_else(|| self.unknown(file, &head))?, &InFile(self, file))?;
+        if let Object::ClusterNetwork(network) = &object
+            && let Err(source) = network.resolve()
+        {
+            return Err(ObjectError::Network { file: file.into(), line: self.first_line(), source });
+        }
         // A short text may stand for much: by aliases, and by what is filled in.
         if serde_json::to_vec(&object).is_ok_and(|json| json.len() > MAX_OBJECT) {
             return Err(ObjectError::TooLarge { file: file.into(), line: self.first_line() });
         }
         Ok(object.from_source(Some(Source::new(file, self.first_line()))))
-    }
-
-    fn network(&self, file: &str) -> Result<ClusterNetwork, ObjectError> {
-        let network: ClusterNetwork = self.read(file)?;
-        match network.resolve() {
-            Ok(_) => Ok(network),
-            Err(source) => Err(ObjectError::Network { file: file.into(), line: self.first_line(), source }),
-        }
     }
 
     fn checked<T: DeserializeOwned + Checked>(&self, file: &str) -> Result<T, ObjectError> {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{AddressError, Cidr, InterfaceAddress};
 use thiserror::Error;
 
+use crate::calico::Checked;
 use crate::label::LabelSelector;
 use crate::meta::ObjectMeta;
 use crate::written::{NumberOrText, OrEmpty, Whole};
@@ -446,3 +447,5 @@ pub(crate) fn is_port_name(name: &str) -> bool {
         && !name.ends_with('-')
         && !name.contains("--")
 }
+
+impl Checked for NetworkPolicy {}

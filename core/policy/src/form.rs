@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use tartan_model::{Cidr, Family, Name, ObjectName, Order, PolicyObjectKind};
+use tartan_model::{Cidr, Family, Name, ObjectName, Order};
 pub use tartan_model::{Direction, Judgement, Stage, Verdict};
 use tartan_objects::calico::RuleAction;
 use tartan_objects::call::CallMatch;
 use tartan_objects::label::Labels;
+use tartan_objects::object::PolicyObjectKind;
 
 use crate::Selector;
 use crate::labels::{BACKENDS, POOLS};

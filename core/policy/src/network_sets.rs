@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Name, ObjectName, PolicyObjectKind};
+use tartan_model::{Name, ObjectName};
 use tartan_objects::label::Labels;
+use tartan_objects::object::PolicyObjectKind;
 
 use crate::Selector;
 use crate::form::NamedPort;

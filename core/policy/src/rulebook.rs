@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use tartan_model::{Name, ObjectName, PolicyName, PolicyObjectKind};
+use tartan_model::{Name, ObjectName, PolicyName};
 use tartan_objects::calico::{RuleAction, StagedAction, TierSpec};
 use tartan_objects::label::Labels;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 

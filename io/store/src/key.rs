@@ -1,47 +1,23 @@
 //! What the agents keep in the store, by its keys.
 //!
-//! `network/NAME` is a ClusterNetwork, `policy/NAMESPACE/NAME`, `namespace/NAME`, `pod/NAMESPACE/NAME`,
-//! `serviceaccount/NAMESPACE/NAME`, `bgpconfiguration/NAME`, `bgppeer/NAME`, `bgpfilter/NAME`, `nodeobject/NAME`,
-//! `ippool/NAME`, `ipreservation/NAME` and `ipamconfiguration/NAME` are what else people write, and further objects of policies,
-//! below the prefixes of [`PolicyObjectKind`]; `deleted/NAME`, and `deleted/KEY` of those others, says that one was deleted.
-//! `egress-to-node/NAME` and `transport/NAME` are keys of a ClusterNetwork that release 0.1.0 would refuse in it. `node/ID` is a
-//! node, `block/NETWORK/ADDRESS-LENGTH` the owner of a block, `endpoint/NODE-ID/CONTAINER/INTERFACE` a pod's interface on a node;
-//! a node's name is a lease.
+//! - An object that users write is stored under the prefix of its kind, as in `network/NAME` or `policy/NAMESPACE/NAME`
+//!   ([`ObjectKey`]).
+//! - `deleted/NAME` records that a ClusterNetwork was deleted, and `deleted/KEY` that another object was.
+//! - `egress-to-node/NAME` and `transport/NAME` hold the settings of a ClusterNetwork that release 0.1.0 would reject.
+//! - `node/ID` is a node. Its name is held as a lease.
+//! - `block/NETWORK/ADDRESS-LENGTH` is the owner of a block.
+//! - `endpoint/NODE-ID/CONTAINER/INTERFACE` is a pod's interface on a node.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{
-    AttachmentKey, Cidr, Name, NetworkName, NodeId, ObjectName, PodName, PolicyName, PolicyObjectKind,
-    ServiceAccountName,
-};
+use tartan_model::{AttachmentKey, Cidr, NetworkName, NodeId};
+use tartan_objects::object::{ObjectKey, ObjectKind};
 use thiserror::Error;
 
 /// The prefix of all ClusterNetworks.
-pub const NETWORKS: &str = "network/";
-/// The prefix of all NetworkPolicies.
-pub const POLICIES: &str = "policy/";
-/// The prefix of all Namespaces.
-pub const NAMESPACES: &str = "namespace/";
-/// The prefix of all Pods, as people write them.
-pub const PODS: &str = "pod/";
-/// The prefix of all ServiceAccounts.
-pub const SERVICE_ACCOUNTS: &str = "serviceaccount/";
-/// The prefix of all BGPConfigurations.
-pub const BGP_CONFIGURATIONS: &str = "bgpconfiguration/";
-/// The prefix of all BGPPeers.
-pub const BGP_PEERS: &str = "bgppeer/";
-/// The prefix of all BGPFilters.
-pub const BGP_FILTERS: &str = "bgpfilter/";
-/// The prefix of all Nodes, as people write them.
-pub const NODE_OBJECTS: &str = "nodeobject/";
-/// The prefix of all IPPools.
-pub const IP_POOLS: &str = "ippool/";
-/// The prefix of all IPReservations.
-pub const IP_RESERVATIONS: &str = "ipreservation/";
-/// The prefix of all IPAMConfigurations.
-pub const IPAM_CONFIGURATIONS: &str = "ipamconfiguration/";
+pub const NETWORKS: &str = ObjectKind::ClusterNetwork.prefix();
 /// The prefix of the names of what was deleted.
 pub const DELETED: &str = "deleted/";
 /// The prefix of what networks let pods send to their own nodes.
@@ -72,37 +48,6 @@ pub enum EntryKey {
     Block(BlockKey),
     /// A pod's interface on a node.
     Endpoint(NodeId, AttachmentKey),
-}
-
-/// What people write, by kind and name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ObjectKey {
-    /// A ClusterNetwork.
-    Network(NetworkName),
-    /// A NetworkPolicy.
-    Policy(PolicyName),
-    /// A Namespace.
-    Namespace(Name),
-    /// A Pod.
-    Pod(PodName),
-    /// A ServiceAccount.
-    ServiceAccount(ServiceAccountName),
-    /// A BGPConfiguration.
-    BgpConfiguration(Name),
-    /// A BGPPeer.
-    BgpPeer(Name),
-    /// A BGPFilter.
-    BgpFilter(Name),
-    /// What people write about a node.
-    Node(Name),
-    /// An IPPool.
-    IpPool(Name),
-    /// An IPReservation.
-    IpReservation(Name),
-    /// An IPAMConfiguration.
-    IpamConfiguration(Name),
-    /// What else policies are made of.
-    Policies(PolicyObjectKind, ObjectName),
 }
 
 /// A block of a network, written `NETWORK/ADDRESS-LENGTH`.
@@ -150,8 +95,8 @@ impl EntryKey {
         }
         if let Some(deleted) = text.strip_prefix(DELETED) {
             // A network's name has no slash, and every other object's key has one.
-            let network = || deleted.parse().ok().map(ObjectKey::Network);
-            let other = || ObjectKey::parse(deleted).filter(|key| !matches!(key, ObjectKey::Network(_)));
+            let network = || ObjectKey::new(ObjectKind::ClusterNetwork, deleted);
+            let other = || ObjectKey::parse(deleted).filter(|key| key.kind != ObjectKind::ClusterNetwork);
             return network().or_else(other).map(EntryKey::Deleted);
         }
         ObjectKey::parse(text).map(EntryKey::Object)
@@ -159,7 +104,7 @@ impl EntryKey {
 
     /// The key of a network.
     pub fn network(name: &NetworkName) -> EntryKey {
-        EntryKey::Object(ObjectKey::Network(name.clone()))
+        EntryKey::Object(ObjectKey::network(name))
     }
 
     /// The key of a block.
@@ -173,52 +118,6 @@ impl EntryKey {
     }
 }
 
-impl ObjectKey {
-    /// The key of the object with this name; None if no object of the kind can have it.
-    pub fn policies(kind: PolicyObjectKind, name: &str) -> Option<ObjectKey> {
-        let name: ObjectName = name.parse().ok()?;
-        let fits = name.namespace.is_some() == kind.is_namespaced();
-        fits.then_some(ObjectKey::Policies(kind, name))
-    }
-
-    fn parse(text: &str) -> Option<ObjectKey> {
-        let below = |prefix: &str| text.strip_prefix(prefix);
-        if let Some(name) = below(NETWORKS) {
-            return name.parse().ok().map(ObjectKey::Network);
-        }
-        if let Some(name) = below(POLICIES) {
-            return name.parse().ok().map(ObjectKey::Policy);
-        }
-        if let Some(name) = below(NAMESPACES) {
-            return name.parse().ok().map(ObjectKey::Namespace);
-        }
-        if let Some(name) = below(PODS) {
-            return name.parse().ok().map(ObjectKey::Pod);
-        }
-        if let Some(name) = below(SERVICE_ACCOUNTS) {
-            return name.parse().ok().map(ObjectKey::ServiceAccount);
-        }
-        type ByName = fn(Name) -> ObjectKey;
-        let in_no_namespace: [(&str, ByName); 7] = [
-            (BGP_CONFIGURATIONS, ObjectKey::BgpConfiguration),
-            (BGP_PEERS, ObjectKey::BgpPeer),
-            (BGP_FILTERS, ObjectKey::BgpFilter),
-            (NODE_OBJECTS, ObjectKey::Node),
-            (IP_POOLS, ObjectKey::IpPool),
-            (IP_RESERVATIONS, ObjectKey::IpReservation),
-            (IPAM_CONFIGURATIONS, ObjectKey::IpamConfiguration),
-        ];
-        let mut in_no_namespace = in_no_namespace.into_iter();
-        let by_name = in_no_namespace.find_map(|(prefix, key)| Some(key(below(prefix)?.parse().ok()?)));
-        let of_policies = || {
-            let mut kinds = PolicyObjectKind::ALL.into_iter();
-            let (kind, name) = kinds.find_map(|kind| Some((kind, below(kind.prefix())?)))?;
-            ObjectKey::policies(kind, name)
-        };
-        by_name.or_else(of_policies)
-    }
-}
-
 impl From<ObjectKey> for EntryKey {
     fn from(key: ObjectKey) -> EntryKey {
         EntryKey::Object(key)
@@ -229,34 +128,16 @@ impl fmt::Display for EntryKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EntryKey::Object(key) => key.fmt(f),
-            // As releases of before wrote it.
-            EntryKey::Deleted(ObjectKey::Network(name)) => write!(f, "{DELETED}{name}"),
+            // Release 0.1.0 only had tombstones for networks, and wrote them without the kind's prefix.
+            EntryKey::Deleted(ObjectKey { kind: ObjectKind::ClusterNetwork, name }) => {
+                write!(f, "{DELETED}{name}")
+            }
             EntryKey::Deleted(key) => write!(f, "{DELETED}{key}"),
             EntryKey::EgressToNode(network) => write!(f, "{EGRESS_TO_NODE}{network}"),
             EntryKey::Transport(network) => write!(f, "{TRANSPORTS}{network}"),
             EntryKey::Node(id) => write!(f, "{NODES}{id}"),
             EntryKey::Block(block) => write!(f, "{BLOCKS}{block}"),
             EntryKey::Endpoint(node, key) => write!(f, "{ENDPOINTS}{node}/{key}"),
-        }
-    }
-}
-
-impl fmt::Display for ObjectKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ObjectKey::Network(name) => write!(f, "{NETWORKS}{name}"),
-            ObjectKey::Policy(name) => write!(f, "{POLICIES}{name}"),
-            ObjectKey::Namespace(name) => write!(f, "{NAMESPACES}{name}"),
-            ObjectKey::Pod(name) => write!(f, "{PODS}{name}"),
-            ObjectKey::ServiceAccount(name) => write!(f, "{SERVICE_ACCOUNTS}{name}"),
-            ObjectKey::BgpConfiguration(name) => write!(f, "{BGP_CONFIGURATIONS}{name}"),
-            ObjectKey::BgpPeer(name) => write!(f, "{BGP_PEERS}{name}"),
-            ObjectKey::BgpFilter(name) => write!(f, "{BGP_FILTERS}{name}"),
-            ObjectKey::Node(name) => write!(f, "{NODE_OBJECTS}{name}"),
-            ObjectKey::IpPool(name) => write!(f, "{IP_POOLS}{name}"),
-            ObjectKey::IpReservation(name) => write!(f, "{IP_RESERVATIONS}{name}"),
-            ObjectKey::IpamConfiguration(name) => write!(f, "{IPAM_CONFIGURATIONS}{name}"),
-            ObjectKey::Policies(kind, name) => write!(f, "{}{name}", kind.prefix()),
         }
     }
 }
@@ -338,8 +219,8 @@ mod tests {
     #[test]
     fn every_key_fits_every_store() {
         let (long, label) = (vec!["a"; 127].join("."), "a".repeat(63));
-        let longest = PolicyObjectKind::StagedKubernetesNetworkPolicy.prefix();
-        for prefix in [POLICIES, PODS, SERVICE_ACCOUNTS, longest] {
+        for prefix in ObjectKind::ALL.into_iter().filter(|kind| kind.is_namespaced()).map(ObjectKind::prefix)
+        {
             let key = format!("{DELETED}{prefix}{label}/{long}");
             assert_eq!(EntryKey::parse(&key).unwrap().to_string(), key);
             crate::check_key(&key).unwrap();

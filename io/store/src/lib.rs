@@ -21,9 +21,8 @@ use std::time::Duration;
 
 pub use error::StoreError;
 pub use key::{
-    BGP_CONFIGURATIONS, BGP_FILTERS, BGP_PEERS, BLOCKS, BlockKey, DELETED, EGRESS_TO_NODE, ENDPOINTS,
-    EntryKey, IP_POOLS, IP_RESERVATIONS, IPAM_CONFIGURATIONS, NAMESPACES, NETWORKS, NODE_OBJECTS, NODES,
-    NoBlock, ObjectKey, Owner, PODS, POLICIES, SERVICE_ACCOUNTS, TRANSPORTS,
+    BLOCKS, BlockKey, DELETED, EGRESS_TO_NODE, ENDPOINTS, EntryKey, NETWORKS, NODES, NoBlock, Owner,
+    TRANSPORTS,
 };
 pub use lease::{Clock, boot_clock};
 pub use limits::{KEY_MAX, PRIVATE, VALUE_MAX, check_key, check_prefix, check_value};

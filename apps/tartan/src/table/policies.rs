@@ -1,10 +1,10 @@
 //! Tables of the objects that policies are made of, beside those that Kubernetes has itself.
 
-use tartan_model::{Order, PolicyObjectKind};
+use tartan_model::Order;
 use tartan_objects::calico::{CalicoPolicySpec, FailsafePort, ObjectSelector, StagedAction};
 use tartan_objects::cluster_policy::{ClusterSubject, ClusterTier};
 use tartan_objects::istio::AuthorizationSpec;
-use tartan_objects::object::{Object, PolicyObject};
+use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::{Direction, Ports};
 use tartan_objects::service::ServicePort;
 

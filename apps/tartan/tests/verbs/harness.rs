@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value, json};
 use tartan_api::explain::Party;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
-use tartan_model::{Cidr, PolicyObjectKind};
-use tartan_objects::object::ObjectKind;
+use tartan_model::Cidr;
+use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler, Server, Serving};
 use tempfile::TempDir;
 

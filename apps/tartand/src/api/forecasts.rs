@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{EndingConnection, GraphEdge, LintRow, Plan};
 use tartan_dataplane::Connection;
-use tartan_decide::{Forecast, World};
+use tartan_decide::{Forecast, Update, World};
 use tartan_kernel::trim_heap;
 use tartan_objects::object::Object;
 
@@ -16,7 +16,6 @@ use crate::api::SocketApi;
 use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::query::View;
-use crate::state::update_of;
 
 /// How often the connections that staged policies would end are counted for metrics.
 const COUNTED: Duration = Duration::from_secs(60);
@@ -49,7 +48,7 @@ impl SocketApi {
         let names: BTreeSet<String> = objects.iter().map(Object::name).collect();
         let mut world = self.answer(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone())))?;
         // An object that cannot be taken is refused when it is applied.
-        for update in objects.into_iter().filter_map(|object| update_of(object).ok()) {
+        for update in objects.into_iter().filter_map(|object| Update::from_object(object).ok()) {
             let _ = world.apply(update);
         }
         world.finish_batch();

@@ -23,10 +23,10 @@ use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::mesh::PasswordTest;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, Left};
-use tartan_model::{NodeName, PolicyObjectKind, Runtime};
+use tartan_model::{NodeName, Runtime};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler};
 
 pub use http::HttpApi;
@@ -34,7 +34,7 @@ pub use observer::show_health;
 
 use crate::api::confirmation::Absentees;
 use crate::cluster::{
-    ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, Unconfirmed, object_key,
+    ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, Unconfirmed,
 };
 use crate::config::Config;
 use crate::containers::Containers;
@@ -333,7 +333,7 @@ impl SocketApi {
 
     fn delete(&self, kind: ObjectKind, name: String) -> Result<Applied, Failure> {
         let is_remembered = || {
-            let Some(key) = object_key(kind, &name) else { return false };
+            let Some(key) = ObjectKey::new(kind, &name) else { return false };
             self.answer(Needs::NOTHING, move |view| Ok(view.remembers(&key))) == Ok(true)
         };
         self.cluster.delete(kind, &name, &is_remembered)?;

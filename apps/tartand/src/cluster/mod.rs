@@ -24,7 +24,6 @@ pub use backend::{
     IdentityTaken, KnownNode, KnownNodes, LeaveDecision, Members, MeshControl, MeshCounters, MeshDrops,
     NodeHealth, OwnEntry, Removal, ServiceTargets, Unconfirmed,
 };
-pub(crate) use entry::object_key;
 pub use leave::LeaveRequest;
 pub(crate) use leave::names;
 pub use start::start;

@@ -16,7 +16,7 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{BgpPeerRow, EndpointRow, IpamRow, LeftBlock, MacRow, NodeRow, PeerRow, RouteRow};
 use tartan_decide::{Probed, Refused, Scope, Station};
 use tartan_model::{Endpoint, NetworkName, NodeId, NodeName, Path};
-use tartan_store::ObjectKey;
+use tartan_objects::object::ObjectKey;
 
 pub(crate) use conditions::Report;
 pub(crate) use containers::RuntimeInterface;
@@ -28,7 +28,7 @@ use crate::kernel::{KernelView, Needs};
 use crate::pods::Pods;
 use crate::reply::failure;
 use crate::routing::Routing;
-use crate::state::{NodeState, is_known, time_of, time_of_millis};
+use crate::state::{NodeState, time_of, time_of_millis};
 use crate::tunnel::{PasswordTrial, Tunnel};
 
 /// Read-only access to everything that the agent knows, at the end of a tick.
@@ -166,7 +166,7 @@ impl View<'_> {
 
     /// Whether an object that the cluster has lost is still known.
     pub(crate) fn remembers(&self, object: &ObjectKey) -> bool {
-        self.cluster.remembered().is_some() && is_known(self.state.world(), object)
+        self.cluster.remembered().is_some() && self.state.world().has_object(object)
     }
 
     /// What is known of the nodes of this name or id.

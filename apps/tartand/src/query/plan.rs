@@ -7,7 +7,6 @@ use tartan_objects::object::Object;
 
 use crate::query::View;
 use crate::reply::failure;
-use crate::state::update_of;
 
 impl View<'_> {
     /// The steps, and what could not be done.
@@ -30,7 +29,7 @@ impl View<'_> {
                 // What is kept beside the stored network is part of this object.
                 let _ = world.apply(Update::Transport(network.metadata.name.clone(), None));
             }
-            let update = update_of(object);
+            let update = Update::from_object(object);
             // Cannot be refused: only an attachment can.
             let _ = world.apply(update.map_err(|error| failure(FailureCode::Invalid, error.to_string()))?);
         }

@@ -15,8 +15,7 @@ use tracing::{error, warn};
 
 pub use journal::Journal;
 pub(crate) use journal::leads_there;
-pub use object::{absence, update_of};
-pub(crate) use object::{is_about_networks, is_current, is_known};
+pub(crate) use object::{is_about_networks, is_current};
 
 use crate::node::Identity;
 

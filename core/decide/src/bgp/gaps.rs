@@ -4,12 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_model::{Name, Node, NodeId, NodeName};
-use tartan_objects::calico::{BgpPeerSpec, GLOBAL, ObjectSelector, PeerAddress};
+use tartan_objects::calico::{self, BgpFilter, BgpPeerSpec, CalicoNode, GLOBAL, ObjectSelector, PeerAddress};
+use tartan_objects::object::ObjectKind;
 use thiserror::Error;
 
 use super::session_address;
 use super::sessions::selects;
 use crate::{Condition, Names, World};
+
+/// The kinds that only have an effect if a network uses BGP.
+const NEED_BGP: [ObjectKind; 5] = [
+    ObjectKind::BgpConfiguration,
+    ObjectKind::BgpPeer,
+    ObjectKind::IpPool,
+    ObjectKind::IpReservation,
+    ObjectKind::IpamConfiguration,
+];
 
 /// Why no object sets up a BGP session between this node and another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -47,7 +57,7 @@ impl World {
     pub fn bypassed_filters<'a>(&self, routers: impl Iterator<Item = &'a Vec<IpAddr>>) -> Vec<Condition> {
         let labels = self.this_nodes_labels();
         let is_filtered = |address: &IpAddr| {
-            let mut specs = self.bgp.peers.values().map(|peer| &peer.spec);
+            let mut specs = self.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
             specs.any(|spec| {
                 let is_named = spec.peer_ip == Some(PeerAddress(*address));
                 is_named && !spec.filters.is_empty() && selects(spec, &self.name, &labels)
@@ -86,24 +96,40 @@ impl World {
         (!missing.is_empty()).then(|| (missing.iter().map(|node| node.id).collect(), condition))
     }
 
-    /// BGPPeers without effect, most often because of a typing error.
-    fn idle_peers(&self) -> Vec<Condition> {
-        if self.bgp.peers.is_empty() {
+    /// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
+    pub(crate) fn idle_bgp(&self) -> Vec<Condition> {
+        let count: usize = NEED_BGP.into_iter().map(|kind| self.objects.count(kind)).sum();
+        if !self.in_sync || self.networks.is_empty() || count == 0 {
             return Vec::new();
         }
-        let nodes = self.every_node().map(|node| (node.name.clone(), self.node_labels(&node)));
+        if self.networks.values().all(|network| network.bgp.is_none()) {
+            return vec![Condition::IdleBgp { count }];
+        }
+        let named = self.objects.all::<calico::BgpPeer>().flat_map(|peer| {
+            peer.spec.filters.iter().map(move |filter| (peer.metadata.name.clone(), filter.clone()))
+        });
+        let missing = named.filter(|(_, filter)| self.objects.named::<BgpFilter>(filter.as_str()).is_none());
+        missing.map(|(peer, filter)| Condition::NoFilter { peer, filter }).collect()
+    }
+
+    /// BGPPeers without effect, most often because of a typing error.
+    fn idle_peers(&self) -> Vec<Condition> {
+        if self.objects.count(ObjectKind::BgpPeer) == 0 {
+            return Vec::new();
+        }
+        let nodes = self.every_node().map(|node| (node.name.clone(), self.objects.node_labels(&node)));
         let nodes: BTreeMap<_, _> = nodes.collect();
         let mut idle: BTreeMap<&'static str, Vec<&Name>> = BTreeMap::new();
-        for (name, peer) in &self.bgp.peers {
+        for peer in self.objects.all::<calico::BgpPeer>() {
             if let Some(key) = idle_key(&peer.spec, &nodes) {
-                idle.entry(key).or_default().push(name);
+                idle.entry(key).or_default().push(&peer.metadata.name);
             }
         }
         idle.into_iter().map(|(key, peers)| Condition::IdlePeers { peers: Names::of(peers), key }).collect()
     }
 
     fn is_reflector(&self, node: &NodeName) -> bool {
-        self.written_about(node).is_some_and(|node| node.spec.bgp.route_reflector_cluster_id.is_some())
+        self.objects.node(node).is_some_and(|node| node.spec.bgp.route_reflector_cluster_id.is_some())
     }
 }
 
@@ -139,9 +165,9 @@ struct Neighbors {
 impl Neighbors {
     /// None if this node hears of all others: by the mesh, or by a route reflector.
     fn of(world: &World) -> Option<Neighbors> {
-        let enabled = world.configuration(GLOBAL).and_then(|all| all.node_to_node_mesh_enabled);
+        let enabled = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.node_to_node_mesh_enabled);
         let is_meshed = enabled != Some(false);
-        let mut written = world.bgp.nodes.values();
+        let mut written = world.objects.all::<CalicoNode>();
         if is_meshed && !written.any(|node| node.spec.bgp.route_reflector_cluster_id.is_some()) {
             return None;
         }

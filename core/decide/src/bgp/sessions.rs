@@ -8,10 +8,11 @@ use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_bgp::{Asn, Export};
 use tartan_model::{Cidr, Family, Node, NodeName};
 use tartan_objects::calico::{
-    AsNumber, BgpConfigurationSpec, BgpPeerSpec, GLOBAL, NextHopMode, PeerAddress, RestartTime,
+    self, AsNumber, BgpConfigurationSpec, BgpPeerSpec, GLOBAL, NextHopMode, PeerAddress, RestartTime,
     ReversePeering,
 };
 use tartan_objects::network::Network;
+use tartan_objects::object::ObjectKind;
 
 use super::filters::Filters;
 use super::{BgpPeer, MAX_BLOCKS, bfd_interval, session_address, watch};
@@ -58,13 +59,13 @@ impl World {
     /// The AS number of nodes that have none of their own; None if no network's routes are told by BGP.
     pub(super) fn usual_asn(&self) -> Option<Asn> {
         let (_, bgp) = self.bgp_networks().next()?;
-        let written = self.configuration(GLOBAL).and_then(|all| all.as_number);
+        let written = self.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
         Some(written.map_or_else(|| bgp.as_number.get(), AsNumber::get))
     }
 
     /// A node's part in BGP.
     pub(super) fn part(&self, node: &Node, usual: Asn) -> Part {
-        let written = self.written_about(&node.name).map(|object| &object.spec.bgp);
+        let written = self.objects.node(&node.name).map(|object| &object.spec.bgp);
         let asn = written.and_then(|bgp| bgp.as_number).map_or(usual, AsNumber::get);
         Part { asn, cluster: written.and_then(|bgp| bgp.route_reflector_cluster_id) }
     }
@@ -93,13 +94,17 @@ impl<'a> Sessions<'a> {
             node,
             part: world.part(node, usual),
             // Only BGPPeers look at them.
-            labels: if world.bgp.peers.is_empty() { BTreeMap::new() } else { world.node_labels(node) },
+            labels: if world.objects.count(ObjectKind::BgpPeer) == 0 {
+                BTreeMap::new()
+            } else {
+                world.objects.node_labels(node)
+            },
         };
         let others: Vec<Speaking<'a>> = world.peers().map(speaking).collect();
         let has_bfd = world.bgp_networks().all(|(_, bgp)| bgp.bfd);
         Sessions {
             own: speaking(own),
-            configuration: world.configuration(GLOBAL).cloned().unwrap_or_default(),
+            configuration: world.objects.bgp_configuration(GLOBAL).cloned().unwrap_or_default(),
             pods: world.pod_ranges(),
             hidden: world.bgp_networks().flat_map(|(network, _)| hidden(network)).collect(),
             bfd: has_bfd.then(|| watch(bfd_interval(others.len()), true)),
@@ -142,7 +147,8 @@ impl<'a> Sessions<'a> {
 
     /// Those of BGPPeers. Where several name one peer, those about all nodes win, and then the first by name.
     fn written(&self) -> BTreeMap<IpAddr, BgpPeer> {
-        let mut specs: Vec<&BgpPeerSpec> = self.world.bgp.peers.values().map(|peer| &peer.spec).collect();
+        let mut specs: Vec<&BgpPeerSpec> =
+            self.world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec).collect();
         specs.sort_by_key(|spec| spec.node.is_some() || spec.node_selector.is_some());
         let named = specs.iter().flat_map(|spec| self.named(spec));
         let reversed = specs.iter().flat_map(|spec| self.reversed(spec));
@@ -202,7 +208,7 @@ impl<'a> Sessions<'a> {
             Some(NextHopMode::Auto) | None => tartan_bgp::NextHopMode::Auto,
         };
         for name in &spec.filters {
-            let filter = self.world.bgp_filter(name);
+            let filter = self.world.objects.named::<calico::BgpFilter>(name.as_str());
             let filters = filter.map_or_else(Filters::closed, |filter| Filters::from(&filter.spec));
             peer.config.import.push(filters.import);
             peer.config.export.push(filters.export);

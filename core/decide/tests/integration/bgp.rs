@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_bgp::{AnyCommunity, Community, Export, NextHopMode, Role};
 use tartan_decide::{BgpPeer, Choice, Scope, Update, World};
 use tartan_model::{Cidr, IfName, Node, NodeId, RouterLink, Uplink};
-use tartan_objects::object::{Object, parse};
+use tartan_objects::object::parse;
 
 /// One of four nodes: two in rack r1, and two in r2.
 fn node(number: u8) -> Node {
@@ -33,16 +32,7 @@ fn object(kind: &str, name: &str, spec: &str) -> String {
 }
 
 fn update(text: &str) -> Update {
-    match parse("test", text).unwrap().remove(0) {
-        Object::ClusterNetwork(it) => Update::Network(it.metadata.name.clone(), Some(it.resolve().unwrap())),
-        Object::BgpConfiguration(it) => {
-            Update::BgpConfiguration(it.metadata.name.clone(), Some(Arc::new(it)))
-        }
-        Object::BgpPeer(it) => Update::BgpPeer(it.metadata.name.clone(), Some(Arc::new(it))),
-        Object::BgpFilter(it) => Update::BgpFilter(it.metadata.name.clone(), Some(Arc::new(it))),
-        Object::Node(it) => Update::NodeObject(it.metadata.name.clone(), Some(Arc::new(it))),
-        other => panic!("{other:?}"),
-    }
+    Update::from_object(parse("test", text).unwrap().remove(0)).unwrap()
 }
 
 /// What one of the nodes knows, in a network of this preset. It has the block 10.244.0.0/26.

@@ -12,12 +12,11 @@ use tartan_decide::{
     World,
 };
 use tartan_model::{
-    AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, PolicyObjectKind,
-    ProtocolNumber, Uplink,
+    AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, ProtocolNumber, Uplink,
 };
 use tartan_objects::call::HttpRequest;
 use tartan_objects::core_v1::PodObject;
-use tartan_objects::object::{Object, parse};
+use tartan_objects::object::{Object, PolicyObjectKind, parse};
 
 const WEB: &str = "10.244.1.10";
 const FRONTEND: &str = "10.244.1.11";

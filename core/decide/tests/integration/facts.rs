@@ -19,7 +19,7 @@ use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::label::Labels;
 use tartan_objects::network::{ClusterNetwork, Network, Transport, VxlanDriver};
-use tartan_objects::object::{Object, parse};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
 use tartan_paths::PathState;
 
 pub(crate) const THIS: u8 = 1;
@@ -319,8 +319,7 @@ pub(crate) fn objects() -> impl Strategy<Value = Update> {
             "{{apiVersion: projectcalico.org/v3, kind: BGPPeer, metadata: {{name: p}}, \
              spec: {{peerSelector: all(), filters: [f{n}]}}}}"
         );
-        let Object::BgpPeer(peer) = parse("test", &text).unwrap().remove(0) else { panic!() };
-        Arc::new(peer)
+        Arc::new(parse("test", &text).unwrap().remove(0))
     };
     let pool = |n: u8| {
         // Where pods of one network may be already, and where those of the other may.
@@ -328,24 +327,20 @@ pub(crate) fn objects() -> impl Strategy<Value = Update> {
             "cidr: 10.10.0.0/16, blockSize: 29, natOutgoing: true, vxlanMode: CrossSubnet",
             "cidr: 10.11.0.0/16, blockSize: 29, disabled: true, vxlanMode: Always",
         ][usize::from(n)];
-        let Object::IpPool(pool) = calico("IPPool", "p", spec) else { panic!() };
-        Arc::new(pool)
+        Arc::new(calico("IPPool", "p", spec))
     };
     let pool_for_some = |n: u8| {
         let spec = ["namespaceSelector: app == 'a1'", "assignmentMode: Manual"][usize::from(n)];
         let spec = format!("cidr: 10.11.0.0/16, blockSize: 29, {spec}");
-        let Object::IpPool(pool) = calico("IPPool", "q", &spec) else { panic!() };
-        Arc::new(pool)
+        Arc::new(calico("IPPool", "q", &spec))
     };
     let reservation = |n: u8| {
         let spec = format!("reservedCIDRs: [10.10.{n}.0/28, 10.1{n}.3.4]");
-        let Object::IpReservation(reservation) = calico("IPReservation", "p", &spec) else { panic!() };
-        Arc::new(reservation)
+        Arc::new(calico("IPReservation", "p", &spec))
     };
     let rules = |n: u8| {
         let spec = ["ipCooldownSeconds: 60", "maxBlocksPerHost: 1, ipCooldownSeconds: 60"][usize::from(n)];
-        let Object::IpamConfiguration(rules) = calico("IPAMConfiguration", "default", spec) else { panic!() };
-        Arc::new(rules)
+        Arc::new(calico("IPAMConfiguration", "default", spec))
     };
     let labels = |n: u8| labels(&format!("a{n}"));
     let namespace = |n: u8| namespace(&format!("a{n}"));
@@ -353,11 +348,11 @@ pub(crate) fn objects() -> impl Strategy<Value = Update> {
         0 => Update::Policy("default/p".parse().unwrap(), is.map(policy)),
         1 => Update::Namespace("default".parse().unwrap(), is.map(namespace)),
         2 => Update::ServiceAccount("default/s".parse().unwrap(), is.map(labels)),
-        3 => Update::BgpPeer("p".parse().unwrap(), is.map(peer)),
-        4 => Update::IpPool("p".parse().unwrap(), is.map(pool)),
-        5 => Update::IpReservation("p".parse().unwrap(), is.map(reservation)),
-        6 => Update::IpamConfiguration("default".parse().unwrap(), is.map(rules)),
-        7 => Update::IpPool("q".parse().unwrap(), is.map(pool_for_some)),
+        3 => Update::Object(ObjectKey::new(ObjectKind::BgpPeer, "p").unwrap(), is.map(peer)),
+        4 => Update::Object(ObjectKey::new(ObjectKind::IpPool, "p").unwrap(), is.map(pool)),
+        5 => Update::Object(ObjectKey::new(ObjectKind::IpReservation, "p").unwrap(), is.map(reservation)),
+        6 => Update::Object(ObjectKey::new(ObjectKind::IpamConfiguration, "default").unwrap(), is.map(rules)),
+        7 => Update::Object(ObjectKey::new(ObjectKind::IpPool, "q").unwrap(), is.map(pool_for_some)),
         _ => {
             let asking = || {
                 let ipv4_pools = Some(vec!["q".to_owned()]);

@@ -521,8 +521,7 @@ fn an_explanation_says_how_packets_go_and_where_they_are_lost() {
     assert!(unknown.starts_with("no learned route leads to block 10.244.2.0/24 of node n2"), "{unknown}");
     let no_mesh = "{apiVersion: projectcalico.org/v3, kind: BGPConfiguration, metadata: {name: default}, \
                    spec: {nodeToNodeMeshEnabled: false}}";
-    let Object::BgpConfiguration(no_mesh) = parse("test", no_mesh).unwrap().remove(0) else { panic!() };
-    calico.apply(Update::BgpConfiguration("default".parse().unwrap(), Some(Arc::new(no_mesh)))).unwrap();
+    calico.apply(Update::from_object(parse("test", no_mesh).unwrap().remove(0)).unwrap()).unwrap();
     let apart = explain(&calico, to_pod, FixedWays::default()).problem.unwrap();
     assert!(apart.starts_with("no BGP session with n2: the mesh between nodes is off"), "{apart}");
 

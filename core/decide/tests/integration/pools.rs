@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_decide::{
@@ -11,7 +10,7 @@ use tartan_decide::{
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, NetworkName, Node, NodeId, Path, Uplink,
 };
-use tartan_objects::object::{Object, parse};
+use tartan_objects::object::{Object, ObjectKey, parse};
 
 fn id(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])
@@ -36,18 +35,18 @@ fn default() -> NetworkName {
 }
 
 fn update(kind: &str, name: &str, spec: &str) -> Update {
+    Update::from_object(object(kind, name, spec)).unwrap()
+}
+
+fn deleted(key: &str) -> Update {
+    Update::deleted(ObjectKey::parse(key).unwrap())
+}
+
+fn object(kind: &str, name: &str, spec: &str) -> Object {
     let version = if kind == "ClusterNetwork" { "tartan.dev/v1alpha1" } else { "projectcalico.org/v3" };
     let text =
         format!("{{apiVersion: {version}, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}");
-    match parse("test", &text).unwrap().remove(0) {
-        Object::ClusterNetwork(it) => Update::Network(it.metadata.name.clone(), Some(it.resolve().unwrap())),
-        Object::IpPool(it) => Update::IpPool(it.metadata.name.clone(), Some(Arc::new(it))),
-        Object::IpReservation(it) => Update::IpReservation(it.metadata.name.clone(), Some(Arc::new(it))),
-        Object::IpamConfiguration(it) => {
-            Update::IpamConfiguration(it.metadata.name.clone(), Some(Arc::new(it)))
-        }
-        other => panic!("{other:?}"),
-    }
+    parse("test", &text).unwrap().remove(0)
 }
 
 /// What n1 knows: it is on one link with n2, and n3 is behind a router. It has a block of the network's own pool.
@@ -178,7 +177,7 @@ fn pods_keep_their_addresses_when_ip_pools_come_and_go() {
     world.apply(Update::Shut(key("a"))).unwrap();
     settle(&mut world);
     assert_eq!(blocks(&world), ["10.7.0.0/26"], "the other one goes with its last pod");
-    world.apply(Update::IpPool("pods".parse().unwrap(), None)).unwrap();
+    world.apply(deleted("ippool/pods")).unwrap();
     settle(&mut world);
     assert!(add(&mut world, "c").unwrap().starts_with("10.244.0."));
     assert!(is_open(&world, "b"));
@@ -372,8 +371,9 @@ fn namespaces_that_no_ip_pool_is_for_are_told_of() {
 fn of_ip_pools_that_overlap_the_first_is_used() {
     let mut world = world();
     apply(&mut world, "a", "cidr: 10.7.0.0/16");
-    let Update::IpPool(_, Some(second)) = update("IPPool", "b", "cidr: 10.7.8.0/24") else { panic!() };
-    let conflict = |world: &World| world.conflicts(&[], &[(*second).clone()]).map(|(_, it)| it.to_string());
+    let Object::IpPool(second) = object("IPPool", "b", "cidr: 10.7.8.0/24") else { panic!() };
+    let conflict =
+        |world: &World| world.conflicts(&[], std::slice::from_ref(&second)).map(|(_, it)| it.to_string());
     let reason =
         "IPPools a (10.7.0.0/16, test:1) and b (10.7.8.0/24, test:1) overlap; give each a range of its own";
     assert_eq!(conflict(&world).as_deref(), Some(reason));
@@ -391,8 +391,8 @@ fn of_ip_pools_that_overlap_the_first_is_used() {
 fn an_ip_pool_may_not_take_what_another_network_has() {
     let mut world = world();
     world.apply(update("ClusterNetwork", "red", "pools: [{cidr: 10.9.0.0/16}], vxlan: {vni: 7}")).unwrap();
-    let Update::IpPool(_, Some(pool)) = update("IPPool", "a", "cidr: 10.0.0.0/8") else { panic!() };
-    let (network, conflict) = world.conflicts(&[], &[(*pool).clone()]).unwrap();
+    let Object::IpPool(pool) = object("IPPool", "a", "cidr: 10.0.0.0/8") else { panic!() };
+    let (network, conflict) = world.conflicts(&[], &[pool]).unwrap();
     assert_eq!(network, default());
     assert!(conflict.to_string().contains("overlaps pool 10.9.0.0/16 of network red"), "{conflict}");
 }
@@ -405,7 +405,7 @@ fn reserved_addresses_are_given_only_to_pods_that_ask_for_them() {
     assert_eq!(blocks(&world), ["10.7.0.64/26"], "of the first one no address is left");
     assert_eq!(add(&mut world, "a").unwrap(), "10.7.0.67");
     assert_eq!(ask(&mut world, "b", &["10.7.0.66"]).unwrap(), "10.7.0.66");
-    world.apply(Update::IpReservation("r".parse().unwrap(), None)).unwrap();
+    world.apply(deleted("ipreservation/r")).unwrap();
     assert_eq!(add(&mut world, "c").unwrap(), "10.7.0.68");
 }
 
@@ -475,7 +475,7 @@ fn a_node_gets_no_more_blocks_than_it_may_have() {
     assert!(add(&mut world, "b").is_err());
     world.apply(update("IPAMConfiguration", "default", "autoAllocateBlocks: false")).unwrap();
     assert!(reason(&world).contains("autoAllocateBlocks of the IPAMConfiguration is false"));
-    world.apply(Update::IpamConfiguration("default".parse().unwrap(), None)).unwrap();
+    world.apply(deleted("ipamconfiguration/default")).unwrap();
     settle(&mut world);
     assert_eq!(add(&mut world, "b").unwrap(), "10.7.0.6");
     // It may have all that there are.

@@ -1,14 +1,13 @@
 //! What stands in for policies that are not understood, as those of a later release: never more is allowed than they say.
 
 use serde_json::{Value, json};
-use tartan_model::PolicyObjectKind;
 
 use super::read;
 use crate::calico::CalicoRule;
 use crate::cluster_policy::ClusterPolicySpec;
 use crate::erased;
 use crate::istio::AuthorizationRule;
-use crate::object::{Object, ObjectKind, PolicyObject};
+use crate::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
 use crate::policy::Direction;
 
 const LISTS: [(&str, Direction); 2] = [("ingress", Direction::Ingress), ("egress", Direction::Egress)];

@@ -9,7 +9,7 @@ use crate::core_v1::PodObject;
 use crate::erased;
 use crate::label::MAX_LABELS;
 use crate::network::ClusterNetwork;
-use crate::object::{Object, ObjectKind, ObjectReader, PolicyObject};
+use crate::object::{Object, ObjectKind, ObjectReader};
 use crate::policy::NetworkPolicy;
 
 /// Reads an object of a kind.
@@ -21,34 +21,22 @@ use crate::policy::NetworkPolicy;
 /// When the object says what this release does not serve, in words.
 pub fn read(kind: ObjectKind, value: Value) -> Result<Object, String> {
     let value = completed(kind, value)?;
-    Ok(match kind {
-        ObjectKind::ClusterNetwork => Object::ClusterNetwork(network(value)?),
-        ObjectKind::NetworkPolicy => Object::NetworkPolicy(parse(value)?),
-        ObjectKind::Namespace => Object::Namespace(parse(value)?),
-        ObjectKind::Pod => Object::Pod(parse(value)?),
-        ObjectKind::ServiceAccount => Object::ServiceAccount(parse(value)?),
-        ObjectKind::BgpConfiguration => Object::BgpConfiguration(checked(value)?),
-        ObjectKind::BgpPeer => Object::BgpPeer(checked(value)?),
-        ObjectKind::BgpFilter => Object::BgpFilter(checked(value)?),
-        ObjectKind::Node => Object::Node(checked(value)?),
-        ObjectKind::IpPool => Object::IpPool(checked(value)?),
-        ObjectKind::IpReservation => Object::IpReservation(checked(value)?),
-        ObjectKind::IpamConfiguration => Object::IpamConfiguration(checked(value)?),
-        ObjectKind::Policy(kind) => Object::Policy(PolicyObject::read(kind, &Served(value))?),
-    })
+    match kind {
+        ObjectKind::ClusterNetwork => network(value).map(Object::ClusterNetwork),
+        _ => Object::read(kind, &Served(value)),
+    }
 }
 
-/// An object of policies as an API server has it.
+/// An object as an API server returns it.
 struct Served(Value);
 
 impl ObjectReader for Served {
     type Error = String;
     fn read<T: DeserializeOwned + Checked>(&self) -> Result<T, String> {
         let object: T = erased::read(&self.0).map_err(|error| error.to_string())?;
-        match object.mistake() {
-            Some((_, reason)) => Err(reason),
-            None => Ok(object),
-        }
+        // Only the check for unsupported keys needs the text, and objects such as network sets can be large.
+        let text = if T::UNSERVED.is_empty() { String::new() } else { self.0.to_string() };
+        refusal(&object, &text).map_or(Ok(object), |remark| Err(remark.message))
     }
 }
 
@@ -108,20 +96,10 @@ fn network(mut value: Value) -> Result<ClusterNetwork, String> {
         object.remove("status");
         object.insert("metadata".into(), json!({"name": name}));
     }
-    let mut network: ClusterNetwork = parse(value)?;
+    let mut network: ClusterNetwork = Served(value).read()?;
     network.complete(None);
     network.resolve().map_err(|error| error.to_string())?;
     Ok(network)
-}
-
-fn parse<T: DeserializeOwned>(value: Value) -> Result<T, String> {
-    erased::read(value).map_err(|error| error.to_string())
-}
-
-fn checked<T: DeserializeOwned + Checked>(value: Value) -> Result<T, String> {
-    let text = value.to_string();
-    let object: T = parse(value)?;
-    refusal(&object, &text).map_or(Ok(object), |remark| Err(remark.message))
 }
 
 #[cfg(test)]

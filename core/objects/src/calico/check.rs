@@ -6,10 +6,9 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_saphyr::Spanned;
-use tartan_model::PolicyObjectKind;
 
 use super::{BgpConfiguration, BgpPeer, IpPool};
-use crate::object::{ObjectKind, from_yaml};
+use crate::object::{ObjectKind, PolicyObjectKind, from_yaml};
 
 /// A key below `spec` that Tartan does not serve as Calico does.
 #[derive(Debug)]

@@ -1,49 +1,31 @@
-//! The kinds of objects, and the words for them.
+//! The properties of object kinds, and how a kind is found by its name.
 
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
-use tartan_model::PolicyObjectKind;
 use thiserror::Error;
 
+use super::table::CALICO;
+use super::{ObjectKind, PolicyObjectKind};
 use crate::label::shorten;
-use crate::network::API_VERSION;
 
-const CALICO: &str = "projectcalico.org/v3";
 /// The group under which Kubernetes stores Calico's objects.
 const CALICO_STORED: &str = "crd.projectcalico.org";
 
-/// The kinds of objects that people write. As text it is the kind's name; that of Calico's NetworkPolicy has its group behind it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub enum ObjectKind {
-    /// A network of the cluster.
-    ClusterNetwork,
-    /// What pods of a namespace may receive and send.
-    NetworkPolicy,
-    /// A namespace.
-    Namespace,
-    /// A pod.
-    Pod,
-    /// A service account.
-    ServiceAccount,
-    /// How nodes speak BGP.
-    BgpConfiguration,
-    /// BGP sessions of nodes.
-    BgpPeer,
-    /// Rules for routes of BGP.
-    BgpFilter,
-    /// A node's labels, and its part in BGP.
-    Node,
-    /// A range that pods get addresses from.
-    IpPool,
-    /// Addresses that pods do not get.
-    IpReservation,
-    /// How nodes get blocks, and pods addresses.
-    IpamConfiguration,
-    /// What else policies are made of.
-    Policy(PolicyObjectKind),
+/// One row of the table of kinds.
+pub(super) struct KindInfo {
+    /// The value of `kind` in its objects.
+    pub(super) name: &'static str,
+    pub(super) api_version: &'static str,
+    /// The resource name in the URLs of an API server.
+    pub(super) plural: &'static str,
+    /// The start of its keys in key-value stores.
+    pub(super) prefix: &'static str,
+    pub(super) is_namespaced: bool,
+    /// The value of [`tartan_model::KNOWN_KINDS`] in the first release that had this kind.
+    pub(super) generation: u32,
+    /// Its names on the command line: singular, plural, then abbreviations.
+    pub(super) words: &'static [&'static str],
 }
 
 /// A text that is no kind of objects.
@@ -52,37 +34,6 @@ pub enum ObjectKind {
 pub struct NoKind(String);
 
 impl ObjectKind {
-    /// Every kind.
-    pub const ALL: [ObjectKind; 27] = [
-        ObjectKind::ClusterNetwork,
-        ObjectKind::NetworkPolicy,
-        ObjectKind::Namespace,
-        ObjectKind::Pod,
-        ObjectKind::ServiceAccount,
-        ObjectKind::BgpConfiguration,
-        ObjectKind::BgpPeer,
-        ObjectKind::BgpFilter,
-        ObjectKind::Node,
-        ObjectKind::IpPool,
-        ObjectKind::IpReservation,
-        ObjectKind::IpamConfiguration,
-        ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy),
-        ObjectKind::Policy(PolicyObjectKind::GlobalNetworkPolicy),
-        ObjectKind::Policy(PolicyObjectKind::StagedNetworkPolicy),
-        ObjectKind::Policy(PolicyObjectKind::StagedGlobalNetworkPolicy),
-        ObjectKind::Policy(PolicyObjectKind::StagedKubernetesNetworkPolicy),
-        ObjectKind::Policy(PolicyObjectKind::Tier),
-        ObjectKind::Policy(PolicyObjectKind::NetworkSet),
-        ObjectKind::Policy(PolicyObjectKind::GlobalNetworkSet),
-        ObjectKind::Policy(PolicyObjectKind::HostEndpoint),
-        ObjectKind::Policy(PolicyObjectKind::Profile),
-        ObjectKind::Policy(PolicyObjectKind::ClusterNetworkPolicy),
-        ObjectKind::Policy(PolicyObjectKind::Service),
-        ObjectKind::Policy(PolicyObjectKind::FelixConfiguration),
-        ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration),
-        ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy),
-    ];
-
     /// The kind that a word on the command line means: its name, its plural or what kubectl shortens it to, in any case, also
     /// with a dot and the group behind it.
     pub fn from_word(word: &str) -> Option<ObjectKind> {
@@ -104,89 +55,39 @@ impl ObjectKind {
         ObjectKind::ALL.into_iter().find(|known| known.name() == kind && is_of_group(known))
     }
 
-    /// The words for it on the command line, the usual one first, and then its plural.
+    /// Returns its names on the command line: singular, plural, then abbreviations.
     pub const fn words(self) -> &'static [&'static str] {
-        match self {
-            ObjectKind::ClusterNetwork => &["clusternetwork", "clusternetworks"],
-            ObjectKind::NetworkPolicy => &["networkpolicy", "networkpolicies", "netpol"],
-            ObjectKind::Namespace => &["namespace", "namespaces", "ns"],
-            ObjectKind::Pod => &["pod", "pods", "po"],
-            ObjectKind::ServiceAccount => &["serviceaccount", "serviceaccounts", "sa"],
-            ObjectKind::BgpConfiguration => {
-                &["bgpconfiguration", "bgpconfigurations", "bgpconfig", "bgpconfigs"]
-            }
-            ObjectKind::BgpPeer => &["bgppeer", "bgppeers", "bgpp"],
-            ObjectKind::BgpFilter => &["bgpfilter", "bgpfilters"],
-            ObjectKind::Node => &["node", "nodes", "no"],
-            ObjectKind::IpPool => &["ippool", "ippools"],
-            ObjectKind::IpReservation => &["ipreservation", "ipreservations"],
-            ObjectKind::IpamConfiguration => {
-                &["ipamconfiguration", "ipamconfigurations", "ipamconfig", "ipamconfigs"]
-            }
-            ObjectKind::Policy(kind) => kind.words(),
-        }
+        self.info().words
     }
 
-    /// Whether objects of this kind live in namespaces.
+    /// Returns true if its objects belong to a namespace.
     pub const fn is_namespaced(self) -> bool {
-        match self {
-            ObjectKind::ClusterNetwork
-            | ObjectKind::Namespace
-            | ObjectKind::BgpConfiguration
-            | ObjectKind::BgpPeer
-            | ObjectKind::BgpFilter
-            | ObjectKind::Node
-            | ObjectKind::IpPool
-            | ObjectKind::IpReservation
-            | ObjectKind::IpamConfiguration => false,
-            ObjectKind::NetworkPolicy | ObjectKind::Pod | ObjectKind::ServiceAccount => true,
-            ObjectKind::Policy(kind) => kind.is_namespaced(),
-        }
+        self.info().is_namespaced
     }
 
-    /// The value of `kind` in its objects.
+    /// Returns the value of `kind` in its objects.
     pub const fn name(self) -> &'static str {
-        match self {
-            ObjectKind::ClusterNetwork => "ClusterNetwork",
-            ObjectKind::NetworkPolicy => "NetworkPolicy",
-            ObjectKind::Namespace => "Namespace",
-            ObjectKind::Pod => "Pod",
-            ObjectKind::ServiceAccount => "ServiceAccount",
-            ObjectKind::BgpConfiguration => "BGPConfiguration",
-            ObjectKind::BgpPeer => "BGPPeer",
-            ObjectKind::BgpFilter => "BGPFilter",
-            ObjectKind::Node => "Node",
-            ObjectKind::IpPool => "IPPool",
-            ObjectKind::IpReservation => "IPReservation",
-            ObjectKind::IpamConfiguration => "IPAMConfiguration",
-            ObjectKind::Policy(kind) => kind.kind(),
-        }
+        self.info().name
     }
 
-    /// The value of `apiVersion` in its objects.
+    /// Returns the value of `apiVersion` in its objects.
     pub const fn api_version(self) -> &'static str {
-        match self {
-            ObjectKind::ClusterNetwork => API_VERSION,
-            ObjectKind::NetworkPolicy => "networking.k8s.io/v1",
-            ObjectKind::Namespace | ObjectKind::Pod | ObjectKind::ServiceAccount => "v1",
-            ObjectKind::BgpConfiguration
-            | ObjectKind::BgpPeer
-            | ObjectKind::BgpFilter
-            | ObjectKind::Node
-            | ObjectKind::IpPool
-            | ObjectKind::IpReservation
-            | ObjectKind::IpamConfiguration => CALICO,
-            ObjectKind::Policy(kind) => kind.api_version(),
-        }
+        self.info().api_version
     }
 
-    /// The generation of kinds that it belongs to. Agents that publish a lower one leave its objects alone.
+    /// Returns its resource name in the URLs of an API server.
+    pub const fn plural(self) -> &'static str {
+        self.info().plural
+    }
+
+    /// Returns the start of its keys in key-value stores.
+    pub const fn prefix(self) -> &'static str {
+        self.info().prefix
+    }
+
+    /// Returns the generation that introduced it. Agents that publish a lower generation ignore its objects.
     pub const fn generation(self) -> u32 {
-        match self {
-            ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy) => 2,
-            ObjectKind::Policy(_) => 1,
-            _ => 0,
-        }
+        self.info().generation
     }
 
     fn is_of(self, other: &str) -> bool {
@@ -196,8 +97,30 @@ impl ObjectKind {
 
     /// Whether it has this name in its group, in lower case, as one or as many.
     fn is_called(self, word: &str) -> bool {
-        let plural = matches!(self, ObjectKind::Policy(kind) if kind.plural() == word);
-        plural || self.name().eq_ignore_ascii_case(word)
+        self.plural() == word || self.name().eq_ignore_ascii_case(word)
+    }
+}
+
+impl From<PolicyObjectKind> for ObjectKind {
+    fn from(kind: PolicyObjectKind) -> ObjectKind {
+        ObjectKind::Policy(kind)
+    }
+}
+
+impl PolicyObjectKind {
+    /// Returns the value of `kind` in its objects.
+    pub const fn kind(self) -> &'static str {
+        ObjectKind::Policy(self).name()
+    }
+
+    /// Returns the value of `apiVersion` in its objects.
+    pub const fn api_version(self) -> &'static str {
+        ObjectKind::Policy(self).api_version()
+    }
+
+    /// Returns true if its objects belong to a namespace.
+    pub const fn is_namespaced(self) -> bool {
+        ObjectKind::Policy(self).is_namespaced()
     }
 }
 
@@ -238,7 +161,19 @@ impl From<ObjectKind> for String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+
+    #[test]
+    fn no_two_kinds_share_a_word_or_a_prefix() {
+        let words: Vec<&str> = ObjectKind::ALL.iter().flat_map(|kind| kind.words()).copied().collect();
+        assert_eq!(words.iter().collect::<BTreeSet<_>>().len(), words.len());
+        assert!(ObjectKind::ALL.iter().all(|kind| kind.words().len() > 1), "there is a plural");
+        let prefixes: BTreeSet<&str> = ObjectKind::ALL.iter().map(|kind| kind.prefix()).collect();
+        assert_eq!(prefixes.len(), ObjectKind::ALL.len());
+        assert!(prefixes.iter().all(|prefix| prefix.ends_with('/')));
+    }
 
     #[test]
     fn every_kind_is_told_from_all_others() {

@@ -1,10 +1,10 @@
 //! Calico's policies, ClusterNetworkPolicies and what belongs to them: what is read, what is refused and where.
 
-use tartan_model::{Order, PolicyObjectKind};
+use tartan_model::Order;
 use tartan_objects::calico::{RuleAction, StagedAction, warnings};
 use tartan_objects::cluster_policy::{ClusterPeer, ClusterProtocol, ClusterTier};
 use tartan_objects::istio::AuthorizationAction;
-use tartan_objects::object::{Object, ObjectKind, PolicyObject, parse};
+use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::policy::{Direction, Ports};
 
 /// The text of an object whose first key below `spec` stands in line 5.

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family, Name, Order, PolicyObjectKind};
+use tartan_model::{Cidr, Family, Name, Order};
+use tartan_objects::object::PolicyObjectKind;
 
 use super::identities::about;
 use super::{Changes, Engine, HostIdentity, IdentityId, Key};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Name, ObjectName, PolicyObjectKind};
+use tartan_model::{Name, ObjectName};
 use tartan_objects::calico::{CalicoRule, HostEndpointSpec, StagedAction};
 use tartan_objects::label::Labels;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::form::{Endpoint, Kind, NamedPort, PolicyId, Tier};
 use crate::network_sets::NetworkSet;

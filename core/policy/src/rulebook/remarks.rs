@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_model::{Name, ObjectName, PolicyObjectKind};
+use tartan_model::{Name, ObjectName};
 use tartan_objects::call::CallMatch;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use super::Rulebook;
 use crate::cluster_policy;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
-use tartan_model::{Cidr, Family, ObjectName, PolicyObjectKind, Verdict};
+use tartan_model::{Cidr, Family, ObjectName, Verdict};
 use tartan_objects::core_v1::PodObject;
 use tartan_objects::label::Labels;
-use tartan_objects::object::{Object, ObjectKind, PolicyObject, from_yaml};
+use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind, from_yaml};
 use tartan_objects::policy::{NetworkPolicy, Protocol};
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};

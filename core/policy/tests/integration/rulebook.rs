@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::json;
-use tartan_model::{Judgement, Name, ObjectName, PolicyName, PolicyObjectKind, Stage, Verdict};
+use tartan_model::{Judgement, Name, ObjectName, PolicyName, Stage, Verdict};
 use tartan_objects::endpoint::selectable;
-use tartan_objects::object::{Object, PolicyObject, parse};
+use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::service::Backend;
 use tartan_policy::explain::{Explanation, Flow, USUAL_CLIENT_PORT};
 use tartan_policy::form::{Action, Endpoint, Kind, NamedPort, PolicyId};

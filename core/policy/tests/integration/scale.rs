@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_model::PolicyObjectKind;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_oracle::crowd::{endpoint, filled};
 use tartan_policy::Rulebook;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use tartan_model::{Name, PolicyObjectKind, Verdict};
+use tartan_model::{Name, Verdict};
 use tartan_objects::call::HttpRequest;
 use tartan_objects::endpoint::selectable;
 use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, USE_WAYPOINT};
-use tartan_objects::object::{Object, parse};
+use tartan_objects::object::{Object, PolicyObjectKind, parse};
 use tartan_policy::call::{Call, Certificate, HttpCall};
 use tartan_policy::calls::Calls;
 use tartan_policy::explain::{Explanation, Flow, USUAL_CLIENT_PORT};

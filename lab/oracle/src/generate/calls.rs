@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use tartan_model::{Cidr, Family, ObjectName, Order, PolicyObjectKind, ProtocolNumber};
+use tartan_model::{Cidr, Family, ObjectName, Order, ProtocolNumber};
 use tartan_objects::calico::{
     CalicoPolicySpec, CalicoRule, HttpMatch, HttpPath, RuleAction, ServiceAccountMatch,
 };
@@ -12,7 +12,7 @@ use tartan_objects::istio::{
     AuthorizationAction, AuthorizationRule, AuthorizationSpec, Operation, PROXY_LABEL, ROOT_NAMESPACE,
     Source, TargetRef,
 };
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::Direction;
 
 use super::objects::{SERVICES, object};

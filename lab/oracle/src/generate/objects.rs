@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::json;
-use tartan_model::{Order, PolicyObjectKind};
+use tartan_model::Order;
 use tartan_objects::calico::{
     CalicoPolicySpec, HostEndpointSpec, HostInterface, NetworkSetSpec, ProfileSpec, RuleAction, TierSpec,
 };
 use tartan_objects::cluster_policy::{
     ClusterPeer, ClusterPolicySpec, ClusterProtocol, ClusterRule, ClusterSubject, ClusterTier,
 };
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::{Direction, PolicyPort, Ports};
 use tartan_objects::service::{ServicePort, ServiceSpec};
 

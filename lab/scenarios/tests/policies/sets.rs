@@ -6,7 +6,7 @@ use std::time::Instant;
 use serde_json::{Value, json};
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::PolicyRow;
-use tartan_model::PolicyObjectKind;
+use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_scenarios::figures;
 
 use crate::state::{State, kernel, until_judged};
@@ -90,7 +90,7 @@ fn entry(kind: PolicyObjectKind, name: &str, labels: Value, spec: Value) -> Entr
         "metadata": {"name": name, "labels": labels},
         "spec": spec,
     });
-    (format!("{}{name}", kind.prefix()), Some(object.to_string().into_bytes()))
+    (format!("{}{name}", ObjectKind::from(kind).prefix()), Some(object.to_string().into_bytes()))
 }
 
 /// A network set that grows range by range: from the store to the kernel.

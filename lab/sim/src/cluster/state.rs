@@ -7,11 +7,10 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_decide::Update;
 use tartan_model::{NodeId, NodeName};
-use tartan_objects::object::Object;
-use tartan_store::{BlockKey, EntryKey, ObjectKey};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
+use tartan_store::{BlockKey, EntryKey};
 use tartand::cluster::{BarrierAck, BarrierId, ClusterCommand, ClusterEvent, EventSink, OwnEntry};
 use tartand::node::Identity;
-use tartand::state::update_of;
 
 use super::entry::{absence, key_of};
 use super::{LEASE, Traffic};
@@ -161,7 +160,7 @@ impl State {
 
     pub(super) fn put_object(&mut self, object: &Object) -> Result<Action, Failure> {
         let invalid = |message: String| Failure { code: FailureCode::Invalid, message };
-        let update = update_of(object.clone()).map_err(|error| invalid(error.to_string()))?;
+        let update = Update::from_object(object.clone()).map_err(|error| invalid(error.to_string()))?;
         let key = key_of(&update).ok_or_else(|| invalid("it is no entry".into()))?;
         let action = match self.objects.insert(key, object.clone()) {
             Some(old) if old == *object => Action::Unchanged,
@@ -260,7 +259,7 @@ impl State {
             self.report_listed(&node, summary(lost.len()), own.collect());
             let restored = lost.iter().filter(|(key, update)| match key {
                 EntryKey::Block(_) => matches!(update, Update::Block(.., Some(owner)) if *owner == node),
-                key => matches!(key, EntryKey::Object(ObjectKey::Network(_))),
+                key => matches!(key, EntryKey::Object(ObjectKey { kind: ObjectKind::ClusterNetwork, .. })),
             });
             let restored = restored.map(|(_, update)| update.clone()).collect();
             self.writes.push_back((node, Write::Restore(restored)));

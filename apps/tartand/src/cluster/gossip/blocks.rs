@@ -7,8 +7,10 @@ use std::net::IpAddr;
 
 use tartan_decide::{Claim, Update};
 use tartan_gossip::{Mesh, NUMBERS};
-use tartan_model::{Cidr, Name, NetworkName, NodeId, Pool};
+use tartan_model::{Cidr, Name, NetworkName, NodeId, ObjectName, Pool};
+use tartan_objects::calico::IpPool;
 use tartan_objects::endpoint::PublishedEndpoint;
+use tartan_objects::object::{ObjectKey, ObjectKind, ObjectType};
 use tartan_store::{BLOCKS, BlockKey, EntryKey, Owner};
 
 /// The pools of all networks.
@@ -27,9 +29,10 @@ impl Pools {
                 self.networks.remove(name);
                 self.networks.extend(network.iter().map(|network| (name.clone(), network.pools.clone())));
             }
-            Update::IpPool(name, object) => {
+            Update::Object(ObjectKey { kind: ObjectKind::IpPool, name: ObjectName { name, .. } }, object) => {
                 self.objects.remove(name);
-                let pool = object.as_ref().and_then(|object| object.spec.pool());
+                let pool =
+                    object.as_deref().and_then(IpPool::from_object).and_then(|object| object.spec.pool());
                 self.objects.extend(pool.map(|pool| (name.clone(), pool)));
             }
             _ => {}
@@ -128,7 +131,6 @@ mod tests {
     use tartan_objects::object::parse;
 
     use super::*;
-    use crate::state::update_of;
 
     fn pools(ranges: &str) -> Pools {
         let text = format!(
@@ -136,7 +138,7 @@ mod tests {
              spec: {{pools: [{ranges}]}}}}"
         );
         let mut pools = Pools::default();
-        pools.note(&update_of(parse("n.yaml", &text).unwrap().remove(0)).unwrap());
+        pools.note(&Update::from_object(parse("n.yaml", &text).unwrap().remove(0)).unwrap());
         pools
     }
 

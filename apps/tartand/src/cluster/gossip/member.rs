@@ -545,7 +545,6 @@ mod tests {
     use tartan_objects::object::parse;
 
     use super::*;
-    use crate::state::update_of;
 
     #[test]
     fn an_address_is_refused_if_this_node_cannot_use_its_own_block() {
@@ -556,7 +555,7 @@ mod tests {
         let mut member = Member::new(node, 8474, mesh);
         let network = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
                        spec: {pools: [{cidr: 10.32.0.0/12}]}}";
-        member.pools.note(&update_of(parse("n.yaml", network).unwrap().remove(0)).unwrap());
+        member.pools.note(&Update::from_object(parse("n.yaml", network).unwrap().remove(0)).unwrap());
 
         let loan = Loan { network: "default".parse().unwrap(), address: "10.32.5.9".parse().unwrap() };
         member.command(ClusterCommand::Borrow(loan.clone()), Moment::ZERO);

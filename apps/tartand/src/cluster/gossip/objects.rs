@@ -5,15 +5,15 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_gossip::{Input, MAX_VALUE, Mesh};
 use tartan_model::Pool;
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::EntryKey;
 
-use crate::cluster::entry::{self, encode, not_found, object_key, prefix};
+use crate::cluster::entry::{encode, not_found};
 use crate::reply::failure;
 
 /// The objects of a kind, or the one of this name.
 pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let objects = mesh.records(prefix(kind)).filter_map(|(_, value)| entry::object(kind, value).ok());
+    let objects = mesh.records(kind.prefix()).filter_map(|(_, value)| Object::from_stored(kind, value).ok());
     let Some(name) = name else { return Ok(objects.collect()) };
     let found: Vec<Object> = objects.filter(|object| object.name() == name).collect();
     if found.is_empty() { Err(not_found(kind, name)) } else { Ok(found) }
@@ -23,7 +23,7 @@ pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<V
 pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>), Failure> {
     let (kind, name) = (object.kind(), object.name());
     let invalid = |why: &str| failure(FailureCode::Invalid, format!("{kind} {name}: {why}"));
-    let key = object_key(kind, &name).ok_or_else(|| invalid("no object can have this name"))?;
+    let key = ObjectKey::new(kind, &name).ok_or_else(|| invalid("no object can have this name"))?;
     if let Object::ClusterNetwork(network) = object
         && network.spec.pools.iter().flatten().any(chooses_blocks)
     {
@@ -39,7 +39,8 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>
         )));
     }
     let old = mesh.record(&key);
-    let says_the_same = |old: &[u8]| entry::object(kind, old).is_ok_and(|old| old.says_the_same(object));
+    let says_the_same =
+        |old: &[u8]| Object::from_stored(kind, old).is_ok_and(|old| old.says_the_same(object));
     let action = match old {
         Some(old) if says_the_same(old) => Action::Unchanged,
         Some(_) => Action::Configured,
@@ -52,7 +53,7 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>
 
 /// Makes sure that an object was written.
 pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
-    let key = object_key(object.kind(), &object.name()).map(|key| EntryKey::Object(key).to_string());
+    let key = ObjectKey::new(object.kind(), &object.name()).map(|key| EntryKey::Object(key).to_string());
     if key.is_some_and(|key| mesh.record(&key).is_some()) {
         return Ok(());
     }
@@ -63,7 +64,7 @@ pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
 /// What has to be written for an object to be gone.
 pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Input, Failure> {
     get(mesh, kind, Some(name))?;
-    let key = object_key(kind, name).ok_or_else(|| not_found(kind, name))?;
+    let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
     Ok(Input::Put { key: EntryKey::Object(key).to_string(), value: None })
 }
 

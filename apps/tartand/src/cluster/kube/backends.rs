@@ -87,6 +87,7 @@ fn services_of(rule: &CalicoRule) -> [&Option<ObjectName>; 2] {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use tartan_objects::object::PolicyObjectKind;
 
     use super::*;
 
@@ -105,7 +106,8 @@ mod tests {
             "apiVersion": "projectcalico.org/v3", "kind": "NetworkPolicy",
             "metadata": {"name": "p", "namespace": "shop"}, "spec": {"egress": [rule]},
         });
-        serde_json::from_value(object).unwrap()
+        PolicyObject::from_stored(PolicyObjectKind::CalicoNetworkPolicy, object.to_string().as_bytes())
+            .unwrap()
     }
 
     #[test]

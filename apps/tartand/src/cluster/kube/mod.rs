@@ -29,9 +29,9 @@ use anyhow::Context;
 use serde_json::Value;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Action, Left};
-use tartan_model::{NetworkName, PolicyObjectKind, ProtocolNumber};
+use tartan_model::{NetworkName, ProtocolNumber};
 use tartan_objects::apiserver::{ID_LABEL, NodeState, read};
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{KubeClient, KubeConfig, KubeError};
 use tracing::{error, warn};
 

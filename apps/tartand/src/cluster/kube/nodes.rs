@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tartan_decide::{Claim, Update};
 use tartan_model::{Cidr, Name, NetworkName, Node, NodeId};
 use tartan_objects::apiserver::{AddressBlock, AddressBlockSpec, NodeEndpoints, NodeState};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 
 use crate::cluster::kube::is_of_cluster;
 use crate::node::Identity;
@@ -140,7 +141,8 @@ impl Nodes {
         }
         if calico.is_some() || old.is_some_and(|old| old.has_calico_node) {
             let name: Option<Name> = name.parse().ok();
-            updates.extend(name.map(|name| Update::NodeObject(name, calico.map(Arc::new))));
+            let key = name.map(|name| ObjectKey::global(ObjectKind::Node, name));
+            updates.extend(key.map(|key| Update::Object(key, calico.map(Object::Node).map(Arc::new))));
         }
         updates.extend(ranges.into_iter().filter_map(|range| self.owner_of_pod_cidr(range, Some(name))));
         StateOutcome::Updates(updates)

@@ -5,12 +5,9 @@ use std::net::IpAddr;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use tartan_decide::Update;
-use tartan_model::PolicyObjectKind;
 use tartan_objects::apiserver::{KubeMeta, KubeStatus, closed_object, closed_policy, read, read_pod};
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::RawValue;
-
-use crate::state::update_of;
 
 /// The condition of a ClusterNetwork that says whether agents understand it.
 pub(super) const ACCEPTED: &str = "Accepted";
@@ -59,14 +56,14 @@ pub(super) fn read_object(kind: ObjectKind, text: &RawValue) -> ReadObject {
         Ok(update) => (Some(update), None),
         Err(complaint) if kind == ObjectKind::NetworkPolicy => {
             let closed = closed_policy(&value()).map(Object::NetworkPolicy);
-            (closed.and_then(|policy| update_of(policy).ok()), Some(complaint))
+            (closed.and_then(|policy| Update::from_object(policy).ok()), Some(complaint))
         }
         Err(complaint) => {
             let closed = match kind {
                 ObjectKind::Policy(kind) => closed_object(kind, &value()).map(Object::Policy),
                 _ => None,
             };
-            (closed.and_then(|object| update_of(object).ok()), Some(complaint))
+            (closed.and_then(|object| Update::from_object(object).ok()), Some(complaint))
         }
     };
     let is_network = kind == ObjectKind::ClusterNetwork;
@@ -138,7 +135,7 @@ fn understand(kind: ObjectKind, value: Value) -> Result<Update, String> {
     if kind == ObjectKind::Pod {
         return read_pod(value).map(|(name, pod)| Update::Pod(name, Some(pod)));
     }
-    update_of(read(kind, value)?).map_err(|error| error.to_string())
+    Update::from_object(read(kind, value)?).map_err(|error| error.to_string())
 }
 
 fn subject(kind: ObjectKind, text: &RawValue) -> Option<Subject> {

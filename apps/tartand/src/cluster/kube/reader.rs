@@ -7,13 +7,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use serde::de::DeserializeOwned;
 use tartan_decide::Update;
-use tartan_model::{NodeId, ObjectName, PolicyObjectKind, Vni};
+use tartan_model::{NodeId, ObjectName, Vni};
 use tartan_objects::apiserver::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
-use tartan_objects::object::ObjectKind;
+use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
 use tracing::warn;
 
-use crate::cluster::entry::object_key;
 use crate::cluster::kube::backends::Backends;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
@@ -25,7 +24,6 @@ use crate::cluster::kube::writer::{Follow, Write};
 use crate::cluster::kube::{flannel, is_of_cluster, resources};
 use crate::cluster::{ClusterCommand, ClusterEvent};
 use crate::node::Identity;
-use crate::state::absence;
 
 /// Names of watches in [`Connection`], beside those of the kinds that people write.
 const NODE: &str = "the Node of this machine";
@@ -135,7 +133,8 @@ impl SharedReader {
         // Policies need what is behind Services only if they name some, and Services themselves only in a service mesh.
         for kind in PolicyObjectKind::ALL.into_iter().filter(|kind| *kind != PolicyObjectKind::Service) {
             // The groups are called by the word for one object, and by that for many.
-            let groups = resources::of_policies(kind).into_iter().zip(kind.words().iter().copied());
+            let groups =
+                resources::of_policies(kind).into_iter().zip(ObjectKind::from(kind).words().iter().copied());
             for ((group, resource), part) in groups {
                 add(part, self.follow_policies(kind, part, group, resource));
             }
@@ -450,14 +449,14 @@ impl Reader {
                 self.vni = Some(network.vxlan.vni);
                 self.note_flannel();
             }
-            Some(Update::BgpConfiguration(_, Some(it))) if it.spec.service_ranges().next().is_some() => {
+            Some(Update::Object(_, Some(object))) if announces_services(object) => {
                 self.follow_services();
             }
             _ => {}
         }
         match update {
             Some(update) => self.update([update]),
-            None if complaint.is_none() => self.update(object_key(kind, name).map(absence)),
+            None if complaint.is_none() => self.update(ObjectKey::new(kind, name).map(Update::deleted)),
             None => {}
         }
         self.words.extend(subject.map(|subject| (subject, complaint)));
@@ -500,6 +499,11 @@ fn is_of_administrators(kind: ObjectKind) -> bool {
         kind,
         ObjectKind::NetworkPolicy | ObjectKind::Namespace | ObjectKind::Pod | ObjectKind::ServiceAccount
     )
+}
+
+/// Returns true for a BGPConfiguration with Service ranges to announce.
+fn announces_services(object: &Object) -> bool {
+    matches!(object, Object::BgpConfiguration(it) if it.spec.service_ranges().next().is_some())
 }
 
 #[cfg(test)]

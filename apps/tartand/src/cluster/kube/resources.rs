@@ -1,7 +1,6 @@
 //! The kinds of objects that agents follow and write, and where the API server has them.
 
-use tartan_model::PolicyObjectKind;
-use tartan_objects::object::ObjectKind;
+use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_store_kube::Resource;
 
 const CORE: &str = "/api/v1";
@@ -72,39 +71,53 @@ pub(super) fn cluster_networks() -> Resource {
 
 /// The objects of policies of a kind, for each group that may have some. A cluster may have any part of them, in one or both.
 pub(super) fn of_policies(kind: PolicyObjectKind) -> Vec<(Group, Resource)> {
-    let optional = |api| Resource::custom(api, kind.plural()).optional();
+    let plural = ObjectKind::from(kind).plural();
+    let optional = |api| Resource::custom(api, plural).optional();
     match kind {
         PolicyObjectKind::Service => vec![(Group::New, services())],
         PolicyObjectKind::ClusterNetworkPolicy => vec![(Group::New, optional(CLUSTER_POLICIES))],
         PolicyObjectKind::AuthorizationPolicy => {
             let [new, old] = ISTIO;
-            vec![(Group::New, optional(new).or_in(old, kind.plural()))]
+            vec![(Group::New, optional(new).or_in(old, plural))]
         }
         _ => [Group::New, Group::Old].into_iter().zip(CALICO.map(optional)).collect(),
     }
 }
 
 /// Objects that people write, as far as the agent of this Node needs them: of Pods only its own. None for Calico's Nodes, whose
-/// contents are annotations here, and for those of [`of_policies`].
+/// contents are annotations here, and for those of [`of_policies`]. A kind that is not named here is one of Calico's.
 pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
     let [new, old] = CALICO;
-    let calico = |plural| Some(Resource::custom(new, plural).or_in(old, plural).optional());
     match kind {
         ObjectKind::ClusterNetwork => Some(cluster_networks()),
         ObjectKind::NetworkPolicy => Some(Resource::builtin("/apis/networking.k8s.io/v1", "networkpolicies")),
         ObjectKind::Namespace => Some(Resource::builtin(CORE, "namespaces").metadata_only()),
         ObjectKind::Pod => Some(Resource::builtin(CORE, "pods").with_field("spec.nodeName", node)),
         ObjectKind::ServiceAccount => Some(Resource::builtin(CORE, "serviceaccounts").metadata_only()),
-        ObjectKind::BgpConfiguration => calico("bgpconfigurations"),
-        ObjectKind::BgpPeer => calico("bgppeers"),
-        ObjectKind::BgpFilter => calico("bgpfilters"),
         ObjectKind::Node | ObjectKind::Policy(_) => None,
-        ObjectKind::IpPool => calico("ippools"),
-        ObjectKind::IpReservation => calico("ipreservations"),
         ObjectKind::IpamConfiguration => {
             // Its plural has changed.
             let resource = Resource::custom(new, "ipamconfigurations").or_in(new, "ipamconfigs");
             Some(resource.or_in(old, "ipamconfigs").optional())
+        }
+        _ => Some(Resource::custom(new, kind.plural()).or_in(old, kind.plural()).optional()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kind_is_watched_in_its_own_api_group() {
+        for kind in ObjectKind::ALL {
+            let resource = match kind {
+                ObjectKind::Node => continue,
+                ObjectKind::Policy(kind) => of_policies(kind).remove(0).1,
+                _ => of_kind(kind, "n1").unwrap(),
+            };
+            let place = format!("/{}\", plural: \"{}\"", kind.api_version(), kind.plural());
+            assert!(format!("{resource:?}").contains(&place), "{kind}: {resource:?}");
         }
     }
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tartan_decide::Update;
-use tartan_model::{ObjectName, PolicyObjectKind};
+use tartan_model::ObjectName;
 use tartan_objects::calico::CalicoPolicySpec;
-use tartan_objects::object::PolicyObject;
+use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 
 use crate::cluster::kube::resources::Group;
 
@@ -164,7 +164,7 @@ mod tests {
         let object = json!({
             "apiVersion": version, "kind": KIND.kind(), "metadata": {"name": name}, "spec": spec,
         });
-        Arc::new(serde_json::from_value(object).unwrap())
+        Arc::new(PolicyObject::from_stored(KIND, object.to_string().as_bytes()).unwrap())
     }
 
     /// What the agent learns, as `NAME ORDER` or `NAME -`.

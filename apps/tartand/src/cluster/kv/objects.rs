@@ -6,21 +6,21 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_model::NetworkName;
 use tartan_objects::network::Transport;
-use tartan_objects::object::{Object, ObjectKind};
-use tartan_store::{Durability, Entry, EntryKey, Expect, ObjectKey, Store, StoreError};
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
+use tartan_store::{Durability, Entry, EntryKey, Expect, Store, StoreError};
 
-use crate::cluster::entry::{self, encode, not_found, object_key, prefix};
+use crate::cluster::entry::{encode, not_found};
 use crate::cluster::kv::store_failure;
 use crate::cluster::kv::tombstones::delete_object;
 use crate::reply::failure;
 
 pub(super) fn get(store: &dyn Store, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let read = |entry: &Entry| entry::object(kind, &entry.value).ok();
+    let read = |entry: &Entry| Object::from_stored(kind, &entry.value).ok();
     let Some(name) = name else {
-        let entries = store.list(prefix(kind)).map_err(store_failure)?.entries;
+        let entries = store.list(kind.prefix()).map_err(store_failure)?.entries;
         return entries.iter().filter_map(read).map(|object| whole(store, object)).collect();
     };
-    let key = object_key(kind, name).ok_or_else(|| not_found(kind, name))?;
+    let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
     let entry = store.get(&EntryKey::Object(key).to_string()).map_err(store_failure)?;
     let object = entry.as_ref().and_then(read).ok_or_else(|| not_found(kind, name))?;
     Ok(vec![whole(store, object)?])
@@ -69,14 +69,14 @@ fn put_beside<'a>(store: &dyn Store, object: &'a Object) -> Result<(Cow<'a, Obje
 pub(super) fn put(store: &dyn Store, object: &Object) -> Result<Action, Failure> {
     let (kind, name) = (object.kind(), object.name());
     let invalid = |message: String| failure(FailureCode::Invalid, message);
-    let key = object_key(kind, &name).ok_or_else(|| invalid(format!("{kind} {name:?}: no such name")))?;
+    let key = ObjectKey::new(kind, &name).ok_or_else(|| invalid(format!("{kind} {name:?}: no such name")))?;
     let key = EntryKey::Object(key).to_string();
     // First: no agent judges by half of it.
     let (object, is_same) = put_beside(store, object).map_err(store_failure)?;
     let text = serde_json::to_vec(&*object).map_err(|error| invalid(error.to_string()))?;
     let old = store.get(&key).map_err(store_failure)?;
     let says_the_same =
-        |old: &Entry| entry::object(kind, &old.value).is_ok_and(|old| old.says_the_same(&object));
+        |old: &Entry| Object::from_stored(kind, &old.value).is_ok_and(|old| old.says_the_same(&object));
     let action = match &old {
         Some(old) if is_same && (old.value == text || says_the_same(old)) => Action::Unchanged,
         Some(_) => Action::Configured,
@@ -95,12 +95,12 @@ pub(super) fn delete(
     name: &str,
     is_remembered: &dyn Fn() -> bool,
 ) -> Result<(), Failure> {
-    let key = object_key(kind, name).ok_or_else(|| not_found(kind, name))?;
+    let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
     // A network that the store has lost is put back first.
     let is_remembered = || kind != ObjectKind::ClusterNetwork && is_remembered();
     let deleted = delete_object(store, &key, is_remembered).and_then(|is_gone| {
-        if let ObjectKey::Network(name) = &key {
-            for key in beside(name) {
+        if let Some(name) = key.network_name() {
+            for key in beside(&name) {
                 store.delete(&key, Expect::Any)?;
             }
         }
@@ -119,6 +119,7 @@ mod tests {
     use tartan_store::Sqlite;
 
     use super::*;
+    use crate::cluster::entry;
 
     const CALICO: &str = "{apiVersion: projectcalico.org/v3, kind: BGPConfiguration, metadata: {name: default}}
 ---
@@ -154,12 +155,12 @@ mod tests {
         assert_eq!(put(&store, &sealed), Ok(Action::Created));
         assert_eq!(put(&store, &sealed), Ok(Action::Unchanged));
         assert_eq!(get(&store, kind, Some("default")), Ok(vec![sealed]));
-        let kept = store.list(prefix(kind)).unwrap().entries.remove(0);
-        assert_eq!(entry::object(kind, &kept.value).unwrap(), network("paths: [vxlan]"));
+        let kept = store.list(kind.prefix()).unwrap().entries.remove(0);
+        assert_eq!(Object::from_stored(kind, &kept.value).unwrap(), network("paths: [vxlan]"));
         let with_mesh = network("paths: [vxlan], policy: true, serviceMesh: true");
         assert_eq!(put(&store, &with_mesh), Ok(Action::Configured));
-        let kept = store.list(prefix(kind)).unwrap().entries.remove(0);
-        assert_eq!(entry::object(kind, &kept.value).unwrap(), network("paths: [vxlan], policy: true"));
+        let kept = store.list(kind.prefix()).unwrap().entries.remove(0);
+        assert_eq!(Object::from_stored(kind, &kept.value).unwrap(), network("paths: [vxlan], policy: true"));
         assert_eq!(get(&store, kind, None), Ok(vec![with_mesh]));
         let plain = network("paths: [vxlan]");
         assert_eq!(put(&store, &plain), Ok(Action::Configured));
@@ -177,7 +178,7 @@ mod tests {
             assert_eq!(put(&store, &object), Ok(Action::Created));
             assert_eq!(put(&store, &object), Ok(Action::Unchanged));
             assert_eq!(get(&store, kind, Some(&name)), Ok(vec![object]));
-            let entry = store.list(prefix(kind)).unwrap().entries.remove(0);
+            let entry = store.list(kind.prefix()).unwrap().entries.remove(0);
             let update = entry::update(EntryKey::parse(&entry.key).unwrap(), Some(&entry.value));
             assert!(update.unwrap().is_some(), "{kind}");
             assert_eq!(delete(&store, kind, &name, &|| false), Ok(()));

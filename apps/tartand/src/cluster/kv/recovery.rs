@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 use std::time::{Duration, Instant};
 
-use tartan_model::{NodeId, PolicyObjectKind};
+use tartan_model::NodeId;
+use tartan_objects::object::{ObjectKey, ObjectKind};
 use tartan_store::{
-    BGP_CONFIGURATIONS, BGP_FILTERS, BGP_PEERS, BLOCKS, Change, DELETED, EGRESS_TO_NODE, ENDPOINTS, Entry,
-    EntryKey, Expect, History, IP_POOLS, IP_RESERVATIONS, IPAM_CONFIGURATIONS, Listing, NAMESPACES, NETWORKS,
-    NODE_OBJECTS, NODES, ObjectKey, Owner, PODS, POLICIES, Revision, SERVICE_ACCOUNTS, TRANSPORTS,
+    BLOCKS, Change, DELETED, EGRESS_TO_NODE, ENDPOINTS, Entry, EntryKey, Expect, History, Listing, NETWORKS,
+    NODES, Owner, Revision, TRANSPORTS,
 };
 
 use crate::cluster::OwnEntry;
@@ -191,24 +191,12 @@ impl StoreRecovery {
     pub(super) fn summary(&self) -> Option<String> {
         const OWNED: [(&str, &str, &str); 7] = [
             (NETWORKS, "network", "networks"),
-            (IP_POOLS, "IPPool", "IPPools"),
+            (ObjectKind::IpPool.prefix(), "IPPool", "IPPools"),
             (EGRESS_TO_NODE, "network's `egressToNode`", "networks' `egressToNode`"),
             (TRANSPORTS, "network's newer keys", "networks' newer keys"),
             (NODES, "node", "nodes"),
             (BLOCKS, "block", "blocks"),
             (ENDPOINTS, "pod interface", "pod interfaces"),
-        ];
-        const WRITTEN: [(&str, &str, &str); 10] = [
-            (POLICIES, "NetworkPolicy", "NetworkPolicies"),
-            (NAMESPACES, "Namespace", "Namespaces"),
-            (PODS, "Pod", "Pods"),
-            (SERVICE_ACCOUNTS, "ServiceAccount", "ServiceAccounts"),
-            (BGP_CONFIGURATIONS, "BGPConfiguration", "BGPConfigurations"),
-            (BGP_PEERS, "BGPPeer", "BGPPeers"),
-            (BGP_FILTERS, "BGPFilter", "BGPFilters"),
-            (NODE_OBJECTS, "Node object", "Node objects"),
-            (IP_RESERVATIONS, "IPReservation", "IPReservations"),
-            (IPAM_CONFIGURATIONS, "IPAMConfiguration", "IPAMConfigurations"),
         ];
         let owned = self.count(&OWNED).map(|owned| {
             format!(
@@ -216,11 +204,12 @@ impl StoreRecovery {
                  not come back is forgotten when this agent is restarted"
             )
         });
-        let of_policies = PolicyObjectKind::ALL.map(|kind| {
-            let [one, many] = [0, 1].map(|at| kind.words().get(at).copied().unwrap_or_default());
-            (kind.prefix(), one, many)
-        });
-        let written = self.count(&[&WRITTEN[..], &of_policies].concat()).map(|written| {
+        let is_owned = |kind: &ObjectKind| OWNED.iter().any(|(prefix, ..)| *prefix == kind.prefix());
+        let kinds = ObjectKind::ALL.into_iter().filter(|kind| !is_owned(kind));
+        let names: Vec<(&str, [String; 2])> = kinds.map(|kind| (kind.prefix(), nouns(kind))).collect();
+        let kinds: Vec<(&str, &str, &str)> =
+            names.iter().map(|(prefix, [one, many])| (*prefix, &**one, &**many)).collect();
+        let written = self.count(&kinds).map(|written| {
             format!(
                 "from memory only, and in force until somebody applies or deletes it, or this agent is restarted: \
                  {written}"
@@ -274,7 +263,7 @@ impl StoreRecovery {
         let object = match EntryKey::parse(key) {
             Some(EntryKey::Object(object)) => object,
             Some(EntryKey::EgressToNode(network) | EntryKey::Transport(network)) => {
-                ObjectKey::Network(network)
+                ObjectKey::network(&network)
             }
             _ => return false,
         };
@@ -309,7 +298,7 @@ impl StoreRecovery {
                 EntryWriter::Recovery(value.into())
             }
             // Without its IPPools a network would have other pools.
-            EntryKey::Object(ObjectKey::Network(_) | ObjectKey::IpPool(_))
+            EntryKey::Object(ObjectKey { kind: ObjectKind::ClusterNetwork | ObjectKind::IpPool, .. })
             | EntryKey::EgressToNode(_)
             | EntryKey::Transport(_) => EntryWriter::Recovery(value.into()),
             _ => EntryWriter::Others,
@@ -321,6 +310,19 @@ fn digest(value: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(value);
     hasher.finish()
+}
+
+/// Returns the singular and the plural by which messages count objects of a kind.
+fn nouns(kind: ObjectKind) -> [String; 2] {
+    let name = match kind {
+        ObjectKind::Policy(_) => {
+            return [0, 1].map(|at| kind.words().get(at).copied().unwrap_or_default().into());
+        }
+        // Plain "nodes" are the members of the cluster.
+        ObjectKind::Node => "Node object",
+        _ => kind.name(),
+    };
+    [name.into(), name.strip_suffix('y').map_or_else(|| format!("{name}s"), |stem| format!("{stem}ies"))]
 }
 
 #[cfg(test)]

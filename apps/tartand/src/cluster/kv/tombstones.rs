@@ -3,7 +3,8 @@
 //! Agents keep what a wiped store has lost, and put its networks back (see [`super::recovery`]). A tombstone stops an agent that
 //! comes late from bringing back what was deleted meanwhile.
 
-use tartan_store::{DELETED, Durability, Entry, EntryKey, Expect, ObjectKey, Store, StoreError};
+use tartan_objects::object::{ObjectKey, ObjectKind};
+use tartan_store::{DELETED, Durability, Entry, EntryKey, Expect, Store, StoreError};
 use tracing::warn;
 
 /// How many deletions of networks are remembered; after more, a late agent may put an old network back.
@@ -38,8 +39,12 @@ pub(super) fn delete_object(
 fn forget_old(store: &dyn Store) -> Result<(), StoreError> {
     let mut entries = store.list(DELETED)?.entries;
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.revision));
-    let is_network =
-        |entry: &Entry| matches!(EntryKey::parse(&entry.key), Some(EntryKey::Deleted(ObjectKey::Network(_))));
+    let is_network = |entry: &Entry| {
+        matches!(
+            EntryKey::parse(&entry.key),
+            Some(EntryKey::Deleted(ObjectKey { kind: ObjectKind::ClusterNetwork, .. }))
+        )
+    };
     let (networks, others): (Vec<Entry>, Vec<Entry>) = entries.into_iter().partition(is_network);
     for old in networks.into_iter().skip(MAX_NETWORKS).chain(others.into_iter().skip(MAX_OTHERS)) {
         match store.delete(&old.key, Expect::Revision(old.revision)) {
@@ -57,7 +62,7 @@ mod tests {
     use super::*;
 
     fn network(number: usize) -> ObjectKey {
-        ObjectKey::Network(format!("n{number}").parse().unwrap())
+        ObjectKey::network(&format!("n{number}").parse().unwrap())
     }
 
     fn put(store: &Sqlite, object: &ObjectKey) {
@@ -79,7 +84,7 @@ mod tests {
             "an object that was not there has no tombstone"
         );
         // Policies that come and go do not push out the tombstones of networks.
-        let policy = ObjectKey::Policy("shop/web".parse().unwrap());
+        let policy = ObjectKey::parse("policy/shop/web").unwrap();
         for number in 0..MAX_NETWORKS + 3 {
             put(&store, &network(number));
             assert!(delete_object(&store, &network(number), || unreachable!("the store has it")).unwrap());
@@ -96,7 +101,7 @@ mod tests {
     fn an_object_that_only_memory_has_is_deleted_by_its_tombstone() {
         let folder = tempfile::tempdir().unwrap();
         let store = Sqlite::open(&folder.path().join("s.db")).unwrap();
-        let policy = ObjectKey::Policy("shop/web".parse().unwrap());
+        let policy = ObjectKey::parse("policy/shop/web").unwrap();
         assert!(delete_object(&store, &policy, || true).unwrap());
         assert!(has_tombstone(&store, &policy));
     }

@@ -1,9 +1,8 @@
 //! A policy about links of nodes gets its rows on the nodes that it is about, and lets them go again.
 
 use tartan_dataplane::Row;
-use tartan_model::PolicyObjectKind;
+use tartan_objects::object::{ObjectKey, PolicyObjectKind};
 use tartan_sim::{MemoryCluster, TestAgent};
-use tartan_store::ObjectKey;
 
 use super::ready;
 
@@ -36,7 +35,7 @@ fn a_host_endpoint_is_judged_on_its_node_only() {
     // What pods send and receive is none of the node's.
     assert!(has("policy own 10.244."), "{rows:#?}");
     assert_eq!(policies(&agents[1]), [""; 0]);
-    cluster.delete(&ObjectKey::Policies(PolicyObjectKind::HostEndpoint, "edge".parse().unwrap()).into());
+    cluster.delete(&ObjectKey::global(PolicyObjectKind::HostEndpoint.into(), "edge".parse().unwrap()).into());
     agents.iter_mut().for_each(|agent| assert!(agent.settle().is_none()));
     assert_eq!(policies(&agents[0]), [""; 0]);
 }

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::rpc::{Answer, Request};
 use tartan_api::verb::ConditionRow;
-use tartan_model::{Cidr, PolicyObjectKind};
-use tartan_objects::object::{Object, ObjectKind};
+use tartan_model::Cidr;
+use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::Resource;
 use tartand::cluster::ClusterBackend;
 

@@ -1,4 +1,4 @@
-//! Calls within connections, as proxies see them, and whether they are what a rule asks for.
+//! Matches the requests that a proxy sees (HTTP method, path and host) against the conditions of a rule.
 
 mod path;
 
@@ -7,33 +7,33 @@ use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
 
 use crate::form::Action;
 
-/// A call that a proxy asks about.
+/// A request for which a proxy needs an authorization decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// The request; None of a TCP connection that is none of HTTP.
+    /// The HTTP request, or `None` for a TCP connection that does not carry HTTP.
     pub http: Option<HttpCall>,
-    /// Whether the proxy is one of Istio's, which judges Istio's own policies as well.
+    /// True if the proxy is an Istio proxy, which also enforces AuthorizationPolicies itself.
     pub by_istio: bool,
 }
 
-/// A request of HTTP in the form that rules are compared with.
+/// An HTTP request, normalized for comparison with rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpCall {
     method: String,
-    /// What servers may make of the path; None if that is not certain.
+    /// The ways in which servers may interpret the path. `None` if the path is malformed or too ambiguous.
     paths: Option<Vec<String>>,
-    /// In lower case; empty if it is not known.
+    /// In lowercase. Empty if the host is unknown.
     host: String,
 }
 
-/// What a client's certificate says of its service account.
+/// The service account that a client's certificate names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Certificate {
-    /// It is not known, and any may come.
+    /// The certificate is not known yet, so the client could present any.
     Unknown,
-    /// There is none, or it names no account.
+    /// The client has no certificate, or its certificate names no service account.
     None,
-    /// It names this one.
+    /// The certificate names this service account.
     Of(ObjectName),
 }
 
@@ -41,79 +41,95 @@ impl From<&HttpRequest> for HttpCall {
     fn from(request: &HttpRequest) -> HttpCall {
         HttpCall {
             method: request.method.clone(),
-            paths: path::readings(&request.path),
+            paths: path::interpretations(&request.path),
             host: request.host.to_ascii_lowercase(),
         }
     }
 }
 
-/// Whether a call is what a rule with this action asks for. What cannot be known fits rules that deny, and no others. Likewise a
-/// method, path or host that servers may read in several ways fits a rule that denies if one of them does, and others if all do.
-pub fn fits(asked: &CallMatch, call: &Call, action: Action) -> bool {
+/// Returns true if a request satisfies the condition of a rule with this action.
+///
+/// Matching fails closed. An unknown value matches deny rules and no others. If servers may interpret a method, path or
+/// host in several ways, a deny rule matches if any interpretation does, and other rules match only if all do.
+pub fn fits(condition: &CallMatch, call: &Call, action: Action) -> bool {
     let denies = action == Action::Deny;
-    let CallMatch { methods, paths, hosts, is_left_to_istio } = asked;
-    // Istio's proxy judges the same object by all that it says, so that it is enough not to stand in its way.
+    let CallMatch { methods, paths, hosts, is_left_to_istio } = condition;
+    // The rule has conditions that only Istio can check. An Istio proxy enforces the whole rule itself, so a deny rule
+    // need not match here. With any other proxy, fail closed: only deny rules can match.
     if *is_left_to_istio && call.by_istio == denies {
         return false;
     }
-    let Some(HttpCall { method, paths: readings, host }) = &call.http else {
-        let asks_request = !(methods.is_any() && paths.is_any() && hosts.is_any());
-        return denies || (*is_left_to_istio && !asks_request);
+    let Some(HttpCall { method, paths: interpretations, host }) = &call.http else {
+        let has_http_condition = !(methods.is_any() && paths.is_any() && hosts.is_any());
+        return denies || (*is_left_to_istio && !has_http_condition);
     };
-    let is_path = match readings {
+    let is_path = match interpretations {
         _ if paths.is_any() => true,
-        Some(readings) => fits_readings(denies, readings.iter().map(|path| is_one(paths, path, is_path))),
+        Some(interpretations) => matches_interpretations(
+            denies,
+            interpretations.iter().map(|path| matches_patterns(paths, path, matches_path)),
+        ),
         None => denies,
     };
     let is_host = match host.as_str() {
         _ if hosts.is_any() => true,
         "" => denies,
         host => {
-            let ways: [fn(&Pattern, &str) -> bool; 2] = [is_host, is_host_without_dot];
-            fits_readings(denies, ways.into_iter().map(|fits| is_one(hosts, host, fits)))
+            let comparisons: [fn(&Pattern, &str) -> bool; 2] = [matches_host, matches_host_without_dot];
+            matches_interpretations(
+                denies,
+                comparisons.into_iter().map(|matches| matches_patterns(hosts, host, matches)),
+            )
         }
     };
-    let ways: [fn(&Pattern, &str) -> bool; 2] = [is_text, is_method];
-    let is_method = fits_readings(denies, ways.into_iter().map(|fits| is_one(methods, method, fits)));
+    let comparisons: [fn(&Pattern, &str) -> bool; 2] = [matches_text, matches_method];
+    let is_method = matches_interpretations(
+        denies,
+        comparisons.into_iter().map(|matches| matches_patterns(methods, method, matches)),
+    );
     is_path && is_host && is_method
 }
 
-/// Joins what a rule says of each reading: one is enough for a rule that denies, and others have to fit them all.
-fn fits_readings(denies: bool, mut readings: impl Iterator<Item = bool>) -> bool {
-    if denies { readings.any(|fits| fits) } else { readings.all(|fits| fits) }
+/// Combines the results for each interpretation of a value: a deny rule needs one match, and other rules need all to
+/// match.
+fn matches_interpretations(denies: bool, mut interpretations: impl Iterator<Item = bool>) -> bool {
+    if denies { interpretations.any(|matches| matches) } else { interpretations.all(|matches| matches) }
 }
 
-fn is_one(asked: &TextMatch, text: &str, fits: fn(&Pattern, &str) -> bool) -> bool {
-    let fits = |pattern: &Pattern| fits(pattern, text);
-    (asked.any_of.is_empty() || asked.any_of.iter().any(fits)) && !asked.none_of.iter().any(fits)
+fn matches_patterns(condition: &TextMatch, text: &str, matches: fn(&Pattern, &str) -> bool) -> bool {
+    let matches = |pattern: &Pattern| matches(pattern, text);
+    (condition.any_of.is_empty() || condition.any_of.iter().any(matches))
+        && !condition.none_of.iter().any(matches)
 }
 
-fn is_text(pattern: &Pattern, text: &str) -> bool {
+fn matches_text(pattern: &Pattern, text: &str) -> bool {
     match pattern {
-        Pattern::Exact(asked) | Pattern::Template(asked) => text == asked,
-        Pattern::Prefix(asked) | Pattern::Begins(asked) => text.starts_with(asked),
-        Pattern::Ends(asked) => text.ends_with(asked),
+        Pattern::Exact(expected) | Pattern::Template(expected) => text == expected,
+        Pattern::Prefix(prefix) | Pattern::Begins(prefix) => text.starts_with(prefix),
+        Pattern::Ends(suffix) => text.ends_with(suffix),
         Pattern::Any => !text.is_empty(),
     }
 }
 
-/// Some servers take `delete` for `DELETE`, although methods are case-sensitive (RFC 9110, section 9.1).
-fn is_method(pattern: &Pattern, method: &str) -> bool {
-    is_text(&with_text(pattern, str::to_ascii_uppercase), &method.to_ascii_uppercase())
+/// Matches a method case-insensitively. Some servers treat `delete` as `DELETE`, although methods are case-sensitive
+/// (RFC 9110, section 9.1).
+fn matches_method(pattern: &Pattern, method: &str) -> bool {
+    matches_text(&with_text(pattern, str::to_ascii_uppercase), &method.to_ascii_uppercase())
 }
 
-/// A host is meant with its port and without.
-fn is_host(pattern: &Pattern, host: &str) -> bool {
+/// Returns true if the pattern matches the host either with or without its port.
+fn matches_host(pattern: &Pattern, host: &str) -> bool {
     let is_port = |port: &str| port.bytes().all(|digit| digit.is_ascii_digit());
-    let alone = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map(|(name, _)| name);
-    is_text(pattern, host) || alone.is_some_and(|name| is_text(pattern, name))
+    let without_port = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map(|(name, _)| name);
+    matches_text(pattern, host) || without_port.is_some_and(|name| matches_text(pattern, name))
 }
 
-/// Some servers ignore the dot at the end of a name (RFC 3986, section 3.2.2). That of `admin.*` is not at the end.
-fn is_host_without_dot(pattern: &Pattern, host: &str) -> bool {
+/// Matches a host while ignoring a trailing dot, as some servers do (RFC 3986, section 3.2.2). The dot in a prefix
+/// pattern such as `admin.*` is kept, because it does not end the name.
+fn matches_host_without_dot(pattern: &Pattern, host: &str) -> bool {
     match pattern {
-        Pattern::Begins(begin) if !begin.contains(':') => is_host(pattern, &without_dot(host)),
-        _ => is_host(&with_text(pattern, without_dot), &without_dot(host)),
+        Pattern::Begins(begin) if !begin.contains(':') => matches_host(pattern, &without_dot(host)),
+        _ => matches_host(&with_text(pattern, without_dot), &without_dot(host)),
     }
 }
 
@@ -122,15 +138,15 @@ fn without_dot(host: &str) -> String {
     format!("{}{port}", name.strip_suffix('.').unwrap_or(name))
 }
 
-fn is_path(pattern: &Pattern, path: &str) -> bool {
+fn matches_path(pattern: &Pattern, path: &str) -> bool {
     match pattern {
-        Pattern::Exact(asked) => without_slash(path) == without_slash(asked),
-        Pattern::Prefix(asked) => {
-            let below = without_slash(path).strip_prefix(without_slash(asked));
+        Pattern::Exact(text) => without_slash(path) == without_slash(text),
+        Pattern::Prefix(text) => {
+            let below = without_slash(path).strip_prefix(without_slash(text));
             below.is_some_and(|below| below.is_empty() || below.starts_with('/'))
         }
-        Pattern::Template(template) => is_like(template, path),
-        other => is_text(other, path),
+        Pattern::Template(template) => matches_template(template, path),
+        other => matches_text(other, path),
     }
 }
 
@@ -138,36 +154,38 @@ fn without_slash(path: &str) -> &str {
     path.strip_suffix('/').unwrap_or(path)
 }
 
-/// Whether a path has the segments of a template. `{*}` stands for one that is not empty, `{**}` for one or more.
-fn is_like(template: &str, path: &str) -> bool {
+/// Returns true if a path matches a template. `{*}` matches one non-empty segment, and `{**}` matches one or more
+/// segments.
+fn matches_template(template: &str, path: &str) -> bool {
     let [template, path]: [Vec<&str>; 2] = [template, path].map(|text| text.split('/').collect());
-    let fits = |(asked, found): (&&str, &&str)| asked == found || (*asked == "{*}" && !found.is_empty());
-    let Some(before) = template.iter().position(|asked| *asked == "{**}") else {
-        return template.len() == path.len() && template.iter().zip(&path).all(fits);
+    let matches =
+        |(expected, found): (&&str, &&str)| expected == found || (*expected == "{*}" && !found.is_empty());
+    let Some(before) = template.iter().position(|expected| *expected == "{**}") else {
+        return template.len() == path.len() && template.iter().zip(&path).all(matches);
     };
-    let behind = template.len() - before - 1;
+    let after = template.len() - before - 1;
     path.len() >= template.len()
-        && template.iter().zip(&path).take(before).all(fits)
-        && template.iter().rev().zip(path.iter().rev()).take(behind).all(fits)
+        && template.iter().zip(&path).take(before).all(matches)
+        && template.iter().rev().zip(path.iter().rev()).take(after).all(matches)
 }
 
-/// Returns the same with the escapes of its paths resolved, as requests have them. A path with an encoded slash becomes two, since
-/// such a request has two readings.
-pub(crate) fn without_escapes(mut asked: CallMatch) -> CallMatch {
+/// Percent-decodes the path patterns of a condition, so that they can be compared with decoded request paths. A pattern
+/// with an encoded slash becomes two patterns, because such a request has two interpretations.
+pub(crate) fn without_escapes(mut condition: CallMatch) -> CallMatch {
     let decoders: [fn(&str) -> Option<String>; 2] = [path::decoded, path::decoded_in_segments];
-    let readings = |pattern: &Pattern| {
+    let interpretations = |pattern: &Pattern| {
         let read = |decoded: fn(&str) -> Option<String>| {
             with_text(pattern, |path| decoded(path).unwrap_or_else(|| path.to_owned()))
         };
-        let mut readings = Vec::from(decoders.map(read));
-        readings.dedup();
-        readings
+        let mut interpretations = Vec::from(decoders.map(read));
+        interpretations.dedup();
+        interpretations
     };
-    let TextMatch { any_of, none_of } = &mut asked.paths;
+    let TextMatch { any_of, none_of } = &mut condition.paths;
     for patterns in [any_of, none_of] {
-        *patterns = patterns.iter().flat_map(readings).collect();
+        *patterns = patterns.iter().flat_map(interpretations).collect();
     }
-    asked
+    condition
 }
 
 fn with_text(pattern: &Pattern, change: impl Fn(&str) -> String) -> Pattern {
@@ -181,12 +199,12 @@ fn with_text(pattern: &Pattern, change: impl Fn(&str) -> String) -> Pattern {
     }
 }
 
-/// Returns what is asked in words: `GET,HEAD /api/**`. A `!` stands before what a call must not be.
-pub(crate) fn in_words(asked: &CallMatch) -> String {
-    let CallMatch { methods, paths, hosts, is_left_to_istio } = asked;
-    let mut words = format!("{} {}", listed(methods), listed(paths));
+/// Formats a request condition for display, for example `GET,HEAD /api/**`. Excluded values are prefixed with `!`.
+pub(crate) fn in_words(condition: &CallMatch) -> String {
+    let CallMatch { methods, paths, hosts, is_left_to_istio } = condition;
+    let mut words = format!("{} {}", format_patterns(methods), format_patterns(paths));
     if !hosts.is_any() {
-        words += &format!(" at {}", listed(hosts));
+        words += &format!(" at {}", format_patterns(hosts));
     }
     if *is_left_to_istio {
         words += " with what only Istio sees";
@@ -194,7 +212,7 @@ pub(crate) fn in_words(asked: &CallMatch) -> String {
     words
 }
 
-fn listed(asked: &TextMatch) -> String {
+fn format_patterns(condition: &TextMatch) -> String {
     let word = |pattern: &Pattern| match pattern {
         Pattern::Exact(text) | Pattern::Template(text) => text.clone(),
         Pattern::Prefix(path) => format!("{}/**", without_slash(path)),
@@ -202,9 +220,9 @@ fn listed(asked: &TextMatch) -> String {
         Pattern::Ends(text) => format!("*{text}"),
         Pattern::Any => "*".into(),
     };
-    let any = asked.any_of.is_empty().then(|| "*".to_owned());
-    let none_of = asked.none_of.iter().map(|pattern| format!("!{}", word(pattern)));
-    any.into_iter().chain(asked.any_of.iter().map(word)).chain(none_of).collect::<Vec<_>>().join(",")
+    let any = condition.any_of.is_empty().then(|| "*".to_owned());
+    let none_of = condition.none_of.iter().map(|pattern| format!("!{}", word(pattern)));
+    any.into_iter().chain(condition.any_of.iter().map(word)).chain(none_of).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -221,11 +239,11 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_compared_as_patterns_say() {
+    fn path_templates_and_host_patterns_match() {
         let paths = |template: &str, path: &str| {
-            let asked =
+            let condition =
                 CallMatch { paths: only(&[Pattern::Template(template.into())]), ..CallMatch::default() };
-            fits(&asked, &call(&format!("GET {path}"), false), Action::Allow)
+            fits(&condition, &call(&format!("GET {path}"), false), Action::Allow)
         };
         for (template, path, expected) in [
             ("/a/{*}", "/a/b", true),
@@ -240,32 +258,32 @@ mod tests {
             assert_eq!(paths(template, path), expected, "{template} {path}");
         }
         let hosts = only(&[Pattern::Ends(".example.com".into()), Pattern::Exact("example.com:8080".into())]);
-        let asked = CallMatch { hosts, ..CallMatch::default() };
-        let of_host = |host: &str| fits(&asked, &call(&format!("GET {host}/"), false), Action::Allow);
+        let condition = CallMatch { hosts, ..CallMatch::default() };
+        let of_host = |host: &str| fits(&condition, &call(&format!("GET {host}/"), false), Action::Allow);
         let found = ["Shop.Example.com", "shop.example.com:80", "example.com:8080", "example.com", ""];
         assert_eq!(found.map(of_host), [true, true, true, false, false]);
     }
 
     #[test]
-    fn what_cannot_be_known_fits_what_denies() {
-        let both = |asked: &CallMatch, call: &Call| {
-            [Action::Allow, Action::Deny].map(|action| fits(asked, call, action))
+    fn unknown_values_match_only_deny_rules() {
+        let both = |condition: &CallMatch, call: &Call| {
+            [Action::Allow, Action::Deny].map(|action| fits(condition, call, action))
         };
         let paths = only(&[Pattern::Prefix("/api".into())]);
-        let asked = CallMatch { paths, ..CallMatch::default() };
-        assert_eq!(both(&asked, &call("GET /api/x", false)), [true; 2]);
-        assert_eq!(both(&asked, &call("GET /x", false)), [false; 2]);
-        assert_eq!(both(&asked, &call("GET /api%2", false)), [false, true]);
-        assert_eq!(both(&asked, &Call { http: None, by_istio: false }), [false, true]);
+        let condition = CallMatch { paths, ..CallMatch::default() };
+        assert_eq!(both(&condition, &call("GET /api/x", false)), [true; 2]);
+        assert_eq!(both(&condition, &call("GET /x", false)), [false; 2]);
+        assert_eq!(both(&condition, &call("GET /api%2", false)), [false, true]);
+        assert_eq!(both(&condition, &Call { http: None, by_istio: false }), [false, true]);
         let get = CallMatch { methods: only(&[Pattern::Exact("GET".into())]), ..CallMatch::default() };
-        assert_eq!(both(&get, &call("GET /api%2", false)), [true; 2], "it does not ask for the path");
+        assert_eq!(both(&get, &call("GET /api%2", false)), [true; 2], "the rule has no path condition");
         let admin = vec![Pattern::Exact("admin.example.com".into())];
         let others = TextMatch { any_of: Vec::new(), none_of: admin.clone() };
         for hosts in [only(&admin), others] {
-            let asked = CallMatch { hosts, ..CallMatch::default() };
+            let condition = CallMatch { hosts, ..CallMatch::default() };
             for host in ["admin.example.com.", "Admin.example.com.:8080"] {
-                let found = both(&asked, &call(&format!("GET {host}/"), false));
-                assert_eq!(found, [false, true], "{host} {asked:?}");
+                let found = both(&condition, &call(&format!("GET {host}/"), false));
+                assert_eq!(found, [false, true], "{host} {condition:?}");
             }
         }
         let more = CallMatch { is_left_to_istio: true, ..get };
@@ -274,66 +292,75 @@ mod tests {
         assert_eq!(both(&more, &call("POST /", false)), [false; 2]);
     }
 
-    /// Each request with whether a rule fits that allows, and one that denies.
-    fn assert_fits(asked: &CallMatch, requests: &[(&str, [bool; 2])]) {
+    /// Asserts for each request whether it matches `[an allow rule, a deny rule]` with this condition.
+    fn assert_matches(condition: &CallMatch, requests: &[(&str, [bool; 2])]) {
         for (request, expected) in requests {
             let call = call(request, false);
-            let found = [Action::Allow, Action::Deny].map(|action| fits(asked, &call, action));
-            assert_eq!(found, *expected, "{request} {asked:?}");
+            let found = [Action::Allow, Action::Deny].map(|action| fits(condition, &call, action));
+            assert_eq!(found, *expected, "{request} {condition:?}");
         }
     }
 
     #[test]
-    fn a_rule_may_name_a_host_with_its_final_dot() {
+    fn host_pattern_may_have_a_trailing_dot() {
         for pattern in [Pattern::Exact("web.example.".into()), Pattern::Ends(".example.".into())] {
-            let asked = CallMatch { hosts: only(&[pattern]), ..CallMatch::default() };
-            assert_fits(&asked, &[("GET web.example./", [true; 2]), ("GET web.example.:80/", [true; 2])]);
-            assert_fits(&asked, &[("GET web.example/", [false, true]), ("GET web.other./", [false; 2])]);
+            let condition = CallMatch { hosts: only(&[pattern]), ..CallMatch::default() };
+            assert_matches(
+                &condition,
+                &[("GET web.example./", [true; 2]), ("GET web.example.:80/", [true; 2])],
+            );
+            assert_matches(
+                &condition,
+                &[("GET web.example/", [false, true]), ("GET web.other./", [false; 2])],
+            );
         }
         let any_port =
             CallMatch { hosts: only(&[Pattern::Begins("web.example.:".into())]), ..CallMatch::default() };
-        assert_fits(
+        assert_matches(
             &any_port,
             &[("GET web.example.:80/", [true; 2]), ("GET web.example:80/", [false, true])],
         );
     }
 
     #[test]
-    fn the_case_of_a_method_opens_nothing() {
+    fn method_case_cannot_bypass_a_rule() {
         let delete = vec![Pattern::Exact("DELETE".into())];
         let of = |methods: TextMatch| CallMatch { methods, ..CallMatch::default() };
-        assert_fits(&of(only(&delete)), &[("DELETE /", [true; 2]), ("delete /", [false, true])]);
+        assert_matches(&of(only(&delete)), &[("DELETE /", [true; 2]), ("delete /", [false, true])]);
         let others = of(TextMatch { any_of: Vec::new(), none_of: delete });
-        assert_fits(&others, &[("DELETE /", [false; 2]), ("delete /", [false, true]), ("get /", [true; 2])]);
+        assert_matches(
+            &others,
+            &[("DELETE /", [false; 2]), ("delete /", [false, true]), ("get /", [true; 2])],
+        );
         let purge = of(only(&[Pattern::Exact("Purge".into())]));
-        assert_fits(&purge, &[("Purge /", [true; 2]), ("PURGE /", [false, true])]);
+        assert_matches(&purge, &[("Purge /", [true; 2]), ("PURGE /", [false, true])]);
     }
 
     #[test]
-    fn an_encoded_slash_may_be_one_or_a_part_of_its_segment() {
+    fn encoded_slash_is_read_as_separator_and_as_data() {
         let of =
             |pattern: Pattern| without_escapes(CallMatch { paths: only(&[pattern]), ..CallMatch::default() });
         let one_segment = of(Pattern::Template("/users/{*}".into()));
         let unclear = [false, true];
-        assert_fits(&one_segment, &[("GET /users/a%2fb", unclear), ("GET /users/a%5Cb", unclear)]);
-        assert_fits(&one_segment, &[("GET /users/a/b", [false; 2]), ("GET /users/a%20b", [true; 2])]);
+        assert_matches(&one_segment, &[("GET /users/a%2fb", unclear), ("GET /users/a%5Cb", unclear)]);
+        assert_matches(&one_segment, &[("GET /users/a/b", [false; 2]), ("GET /users/a%20b", [true; 2])]);
         let below = of(Pattern::Prefix("/users".into()));
-        assert_fits(&below, &[("GET /users/a%2Fb", [true; 2]), ("GET /users%2fa", unclear)]);
+        assert_matches(&below, &[("GET /users/a%2Fb", [true; 2]), ("GET /users%2fa", unclear)]);
         let written_so = of(Pattern::Exact("/users/a%2Fb".into()));
-        assert_fits(&written_so, &[("GET /users/a%2fb", [true; 2]), ("GET /users/a/b", [true; 2])]);
+        assert_matches(&written_so, &[("GET /users/a%2fb", [true; 2]), ("GET /users/a/b", [true; 2])]);
     }
 
     #[test]
-    fn what_is_asked_has_words() {
+    fn conditions_are_formatted_for_display() {
         let word = |text: &str| Pattern::Exact(text.into());
-        let mut asked = CallMatch {
+        let mut condition = CallMatch {
             methods: only(&[word("GET"), word("HEAD")]),
             paths: only(&[Pattern::Prefix("/api/".into()), Pattern::Begins("/v".into())]),
             ..CallMatch::default()
         };
-        assert_eq!(in_words(&asked), "GET,HEAD /api/**,/v*");
-        asked.methods = TextMatch { any_of: Vec::new(), none_of: vec![word("DELETE")] };
-        asked.hosts = only(&[Pattern::Any]);
-        assert_eq!(in_words(&asked), "*,!DELETE /api/**,/v* at *");
+        assert_eq!(in_words(&condition), "GET,HEAD /api/**,/v*");
+        condition.methods = TextMatch { any_of: Vec::new(), none_of: vec![word("DELETE")] };
+        condition.hosts = only(&[Pattern::Any]);
+        assert_eq!(in_words(&condition), "*,!DELETE /api/**,/v* at *");
     }
 }

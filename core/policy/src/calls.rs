@@ -1,4 +1,5 @@
-//! What can still decide about calls between two ends, once it is known who they are: a few rules instead of all.
+//! Reduces the policies to the few rules that can still decide requests between one client and one server. A proxy's
+//! authorization checks are then answered from these rules instead of from all policies.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -11,42 +12,43 @@ use crate::engine::{Engine, Key};
 use crate::explain::Step;
 use crate::flow::Flow;
 use crate::form::{Action, Direction, End, Rule, Verdict};
-use crate::walk::Walk;
+use crate::walk::RuleMatcher;
 
-/// The rules that can decide about calls between two ends, by tier, up to the first that decides whatever the call is. The default
-/// allows all calls.
+/// The rules that can decide requests between one client and one server, by tier, up to the first rule that decides
+/// every request. The default value allows all requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Calls {
-    /// For each who may be at either end there is one, and all have to allow a call.
-    ladders: Vec<Vec<CallTier>>,
+    /// One list of tiers for each combination of endpoints that may own the two addresses. Every list must allow a
+    /// request.
+    tier_lists: Vec<Vec<RequestTier>>,
     by_client_port: bool,
 }
 
-/// The rules of a tier.
+/// The rules of one tier that match the connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct CallTier {
-    /// All but the last ask about the call.
-    rules: Vec<CallRule>,
-    /// What becomes of calls that no rule is about; None if the next tier judges.
+struct RequestTier {
+    /// Every rule except possibly the last has a condition on the request or the certificate.
+    rules: Vec<RequestRule>,
+    /// The tier's default deny, for requests that match no rule. `None` continues with the next tier.
     end: Option<Step>,
 }
 
-/// A rule that is about the connection.
+/// A rule that matches the connection, with the conditions that remain to be checked for each request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct CallRule {
+struct RequestRule {
     action: Action,
     step: Step,
     call: Option<Arc<CallMatch>>,
-    /// What the client's certificate has to say, if that is not known.
+    /// The selector that the client's certificate must match. Set only if the certificate is unknown.
     certificate: Option<Selector>,
 }
 
 impl Calls {
-    /// What becomes of a call, and the step that decides; None if no policy does.
+    /// Returns the verdict for a request, and the step that decided it. The step is `None` if no policy decided.
     pub fn judge(&self, call: &Call) -> (Verdict, Option<&Step>) {
         let mut decisive = None;
-        for ladder in &self.ladders {
-            for tier in ladder {
+        for tiers in &self.tier_lists {
+            for tier in tiers {
                 let step = tier.step(call);
                 decisive = step.or(decisive);
                 match step.and_then(|step| step.action) {
@@ -59,72 +61,77 @@ impl Calls {
         (Verdict::Allow, decisive)
     }
 
-    /// Returns the only calls that are allowed, in words: `GET /api/**`, `not DELETE *`. There is nothing to say if no rule asks.
+    /// Describes which requests are allowed, for example `GET /api/**` or `not DELETE *`. Returns an empty list if no
+    /// rule depends on the request.
     pub fn texts(&self) -> Vec<String> {
-        let mut gates: Vec<Vec<String>> = Vec::new();
-        for ladder in &self.ladders {
-            let mut gate = Vec::new();
-            for tier in ladder {
-                let asking = tier.asking();
-                gate.extend(asking.iter().map(|rule| rule.text()));
-                // What one tier has to pass on, the next has to allow as well.
-                if tier.end.is_some() && asking.iter().any(|rule| rule.action == Action::Pass) {
-                    gates.push(take(&mut gate));
+        let mut groups: Vec<Vec<String>> = Vec::new();
+        for tiers in &self.tier_lists {
+            let mut group = Vec::new();
+            for tier in tiers {
+                let conditional_rules = tier.conditional_rules();
+                group.extend(conditional_rules.iter().map(|rule| rule.text()));
+                // A request must first get through this tier's `Pass` rules and then be allowed by the next tier, so
+                // start a new group of conditions.
+                if tier.end.is_some() && conditional_rules.iter().any(|rule| rule.action == Action::Pass) {
+                    groups.push(take(&mut group));
                 }
             }
-            gates.push(gate);
+            groups.push(group);
         }
-        gates.retain(|gate| !gate.is_empty());
-        gates.dedup();
-        match gates.as_slice() {
+        groups.retain(|group| !group.is_empty());
+        groups.dedup();
+        match groups.as_slice() {
             [] => Vec::new(),
             [only] => only.clone(),
             several => {
-                let gates = several.iter().map(|gate| format!("({})", gate.join(", ")));
-                vec![gates.collect::<Vec<_>>().join(" and ")]
+                let groups = several.iter().map(|group| format!("({})", group.join(", ")));
+                vec![groups.collect::<Vec<_>>().join(" and ")]
             }
         }
     }
 
-    /// Whether another port of the client may make a difference.
+    /// Returns true if the rules could differ for another client port.
     pub fn goes_by_client_port(&self) -> bool {
         self.by_client_port
     }
 
-    /// Adds the rules of others, who have to allow a call, too.
+    /// Adds another set of rules. A request must then be allowed by both sets.
     pub fn extend(&mut self, more: Calls) {
-        self.ladders.extend(more.ladders);
+        self.tier_lists.extend(more.tier_lists);
         self.by_client_port |= more.by_client_port;
     }
 }
 
-impl CallTier {
+impl RequestTier {
     fn step(&self, call: &Call) -> Option<&Step> {
-        let rule = self.rules.iter().find(|rule| rule.fits(call));
+        let rule = self.rules.iter().find(|rule| rule.matches(call));
         rule.map(|rule| &rule.step).or(self.end.as_ref())
     }
 
-    /// The rules that ask about the call, without those that do the same as what follows on them.
-    fn asking(&self) -> Vec<&CallRule> {
-        let (mut asking, others): (Vec<_>, Vec<_>) = self.rules.iter().partition(|rule| rule.asks());
+    /// Returns the rules with a condition on the request or certificate, omitting trailing rules whose action equals
+    /// the fallback.
+    fn conditional_rules(&self) -> Vec<&RequestRule> {
+        let (mut conditional_rules, others): (Vec<_>, Vec<_>) =
+            self.rules.iter().partition(|rule| rule.is_conditional());
         let end = if self.end.is_some() { Action::Deny } else { Action::Pass };
         let otherwise = others.first().map_or(end, |rule| rule.action);
-        while asking.last().is_some_and(|rule| rule.action == otherwise) {
-            asking.pop();
+        while conditional_rules.last().is_some_and(|rule| rule.action == otherwise) {
+            conditional_rules.pop();
         }
-        asking
+        conditional_rules
     }
 }
 
-impl CallRule {
-    fn asks(&self) -> bool {
+impl RequestRule {
+    fn is_conditional(&self) -> bool {
         self.call.is_some() || self.certificate.is_some()
     }
 
-    /// What cannot be known fits what denies.
-    fn fits(&self, call: &Call) -> bool {
+    /// Returns true if the request matches. A condition on an unknown certificate matches only in deny rules (fail
+    /// closed).
+    fn matches(&self, call: &Call) -> bool {
         (self.certificate.is_none() || self.action == Action::Deny)
-            && self.call.as_ref().is_none_or(|asked| fits(asked, call, self.action))
+            && self.call.as_ref().is_none_or(|condition| fits(condition, call, self.action))
     }
 
     fn text(&self) -> String {
@@ -137,35 +144,35 @@ impl CallRule {
 }
 
 impl<K: Key> Engine<K> {
-    /// The rules that can decide about calls, by what the server may receive. Host endpoints are not asked: no rule about them
-    /// depends on calls.
+    /// Returns the server's ingress rules that can decide requests on this connection. Host endpoints are skipped,
+    /// because their rules never depend on requests.
     pub(crate) fn calls(&self, flow: &Flow, certificate: &Certificate) -> Calls {
         let mut calls = Calls::default();
         if flow.client == flow.server {
             return calls;
         }
-        let walks = self.walks(flow, Direction::Ingress).into_iter().flatten();
-        for walk in walks.filter(|walk| !walk.endpoint.is_host()) {
-            let ladder = walk.ladder(certificate, &mut calls.by_client_port);
-            calls.ladders.extend(Some(ladder).filter(|ladder| !ladder.is_empty()));
+        let matchers = self.matchers(flow, Direction::Ingress).into_iter().flatten();
+        for matcher in matchers.filter(|matcher| !matcher.endpoint.is_host()) {
+            let tiers = matcher.request_tiers(certificate, &mut calls.by_client_port);
+            calls.tier_lists.extend(Some(tiers).filter(|tiers| !tiers.is_empty()));
         }
         calls
     }
 }
 
-impl<K: Key> Walk<'_, K> {
-    fn ladder(&self, certificate: &Certificate, by_client_port: &mut bool) -> Vec<CallTier> {
+impl<K: Key> RuleMatcher<'_, K> {
+    fn request_tiers(&self, certificate: &Certificate, by_client_port: &mut bool) -> Vec<RequestTier> {
         let policies = self.engine.policies_of_pod(self.slot, self.direction);
-        let mut ladder = Vec::new();
+        let mut tiers = Vec::new();
         for policies in policies.chunk_by(|one, next| one.tier == next.tier) {
-            let mut tier = CallTier::default();
+            let mut tier = RequestTier::default();
             let rules = policies.iter().flat_map(|policy| {
                 let rules = policy.rules(self.direction).unwrap_or_default().iter();
                 rules.map(move |rule| (policy, rule))
             });
             let mut decides = None;
             for (policy, rule) in rules.filter(|(_, rule)| rule.action != Action::Log) {
-                *by_client_port |= self.asks_client_port(rule);
+                *by_client_port |= self.restricts_client_port(rule);
                 let Some((call, certificate)) = self.conditions(rule, certificate) else { continue };
                 let is_last = call.is_none() && certificate.is_none();
                 let step = Step {
@@ -176,7 +183,7 @@ impl<K: Key> Walk<'_, K> {
                     asks_call: rule.asks_call(),
                     is_unanswered: false,
                 };
-                tier.rules.push(CallRule { action: rule.action, step, call, certificate });
+                tier.rules.push(RequestRule { action: rule.action, step, call, certificate });
                 if is_last {
                     decides = Some(rule.action);
                     break;
@@ -187,26 +194,26 @@ impl<K: Key> Walk<'_, K> {
             let is_last = tier.end.is_some() || matches!(decides, Some(Action::Allow | Action::Deny));
             let passes_some = tier.rules.iter().any(|rule| rule.action == Action::Pass);
             if !tier.rules.is_empty() || tier.end.is_some() {
-                ladder.push(tier);
+                tiers.push(tier);
             }
             if is_last && !passes_some {
                 break;
             }
         }
-        ladder
+        tiers
     }
 
-    /// What a rule still asks about the call: the request, and the certificate if that is not known. None if it is about other
-    /// connections.
+    /// Returns the conditions of a rule that remain to be checked for each request: the HTTP condition, and the
+    /// certificate selector if the certificate is unknown. Returns `None` if the rule cannot match this connection.
     fn conditions(
         &self,
         rule: &Rule,
         certificate: &Certificate,
     ) -> Option<(Option<Arc<CallMatch>>, Option<Selector>)> {
-        if !self.concerns(rule) || (!self.is_asked && !rule.counts(false)) {
+        if !self.matches_connection(rule) || (!self.is_proxied && !rule.applies_to_connection(false)) {
             return None;
         }
-        if !self.is_asked {
+        if !self.is_proxied {
             return Some((None, None));
         }
         let unknown = match &rule.certificate {

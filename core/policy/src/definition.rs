@@ -1,4 +1,5 @@
-//! What policies say of other ends, as a value that does not change: equal ones share a peer set.
+//! The definition of a peer set: the rules that map a peer to a verdict, as an immutable, normalized value. Port
+//! classes with equal definitions share one peer set.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,94 +8,98 @@ use tartan_model::{Cidr, Family};
 
 use crate::form::{Action, Direction, End, NamedPort, Remote};
 
-/// What policies say of the other ends of an endpoint's connections in a direction, at ports that they do not tell
-/// apart.
+/// The rules that apply to an endpoint's peers in one direction and one port class, grouped by tier.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Definition {
+pub(crate) struct PeerSetDefinition {
     pub(crate) direction: Direction,
-    /// It goes by the addresses in a packet's header, and behind it the stages that follow decide.
+    /// True at the pre-DNAT and untracked stages. The peer's address is then taken from the packet header, and
+    /// undecided connections continue to later stages.
     pub(crate) by_packet: bool,
-    /// Only endpoints of this node are told apart: nobody else is judged by it.
-    pub(crate) from_here: bool,
-    pub(crate) tiers: Vec<TierPart>,
+    /// True if the peer set is evaluated only for pods on this node, so that pods on other nodes need no entries.
+    pub(crate) local_peers_only: bool,
+    pub(crate) tiers: Vec<TierDefinition>,
 }
 
-/// The policies of a tier.
+/// The rules of all policies in one tier.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct TierPart {
+pub(crate) struct TierDefinition {
     pub(crate) end: End,
-    /// Some connections that get here are logged.
+    /// True if a `Log` rule is reachable in this tier.
     pub(crate) is_logged: bool,
-    pub(crate) rules: Vec<RulePart>,
+    pub(crate) rules: Vec<RuleDefinition>,
 }
 
-/// A rule, or several that follow each other and do the same.
+/// One rule, or several consecutive rules with the same action merged into one.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct RulePart {
+pub(crate) struct RuleDefinition {
     pub(crate) action: Action,
-    /// None is everybody.
-    pub(crate) remotes: Option<BTreeSet<Arc<RemotePart>>>,
+    /// `None` matches any peer.
+    pub(crate) peers: Option<BTreeSet<Arc<PeerDefinition>>>,
 }
 
-/// Remotes, of these only those that call a port so, or do not.
+/// A condition on the peer. In addition to matching `remote`, the peer must declare the named port `port`, if set, and
+/// none of `not_ports`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct RemotePart {
+pub(crate) struct PeerDefinition {
     pub(crate) remote: Remote,
     pub(crate) port: Option<NamedPort>,
     pub(crate) not_ports: BTreeSet<NamedPort>,
 }
 
-impl Definition {
-    /// Returns the definition of these tiers, without those that nothing can come to. The node of the server logs what comes
-    /// from another.
+impl PeerSetDefinition {
+    /// Builds a definition, dropping tiers that are unreachable or have no effect.
+    ///
+    /// Logging is turned off if `local_peers_only` is set, because the server's node logs connections that come from
+    /// other nodes.
     pub(crate) fn new(
         direction: Direction,
         by_packet: bool,
-        from_here: bool,
-        tiers: Vec<TierPart>,
-    ) -> Definition {
+        local_peers_only: bool,
+        tiers: Vec<TierDefinition>,
+    ) -> PeerSetDefinition {
         let mut reached = Vec::new();
-        for mut tier in tiers.into_iter().map(TierPart::tidy) {
-            tier.is_logged &= !from_here;
+        for mut tier in tiers.into_iter().map(TierDefinition::trim_redundant_rules) {
+            tier.is_logged &= !local_peers_only;
             let is_last = tier.decides_everything();
-            if !tier.is_idle() {
+            if !tier.has_no_effect() {
                 reached.push(tier);
             }
             if is_last {
                 break;
             }
         }
-        Definition { direction, by_packet, from_here, tiers: reached }
+        PeerSetDefinition { direction, by_packet, local_peers_only, tiers: reached }
     }
 
-    /// Whether a rule that logs can be reached.
+    /// Returns true if a `Log` rule is reachable.
     pub(crate) fn is_logged(&self) -> bool {
         self.tiers.iter().any(|tier| tier.is_logged)
     }
 
-    /// All remotes in the order in which they are judged, with the place of their tier; None is everybody.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (usize, Action, Option<&Arc<RemotePart>>)> {
-        self.tiers.iter().enumerate().flat_map(|(place, tier)| {
+    /// Returns all peer conditions in evaluation order, each with its tier's index and its action. `None` matches any
+    /// peer.
+    pub(crate) fn peers(&self) -> impl Iterator<Item = (usize, Action, Option<&Arc<PeerDefinition>>)> {
+        self.tiers.iter().enumerate().flat_map(|(tier_index, tier)| {
             tier.rules.iter().flat_map(move |rule| {
-                let everybody = rule.remotes.is_none().then_some(None);
-                let some = rule.remotes.iter().flatten().map(Some);
-                everybody.into_iter().chain(some).map(move |part| (place, rule.action, part))
+                let any_peer = rule.peers.is_none().then_some(None);
+                let some = rule.peers.iter().flatten().map(Some);
+                any_peer.into_iter().chain(some).map(move |peer| (tier_index, rule.action, peer))
             })
         })
     }
 }
 
-impl TierPart {
-    /// A tier without rules.
-    pub(crate) fn new(end: End) -> TierPart {
-        TierPart { end, is_logged: false, rules: Vec::new() }
+impl TierDefinition {
+    /// Returns a tier without rules.
+    pub(crate) fn new(end: End) -> TierDefinition {
+        TierDefinition { end, is_logged: false, rules: Vec::new() }
     }
 
-    /// Adds a rule behind those that are there. What nothing can come to is left out, so that definitions that mean the same
-    /// are the same more often.
-    pub(crate) fn add(&mut self, action: Action, remotes: Option<BTreeSet<Arc<RemotePart>>>) {
-        if self.rules.last().is_some_and(RulePart::is_about_all)
-            || remotes.as_ref().is_some_and(BTreeSet::is_empty)
+    /// Appends a rule. Unreachable rules are dropped, so that equivalent definitions are more often equal and can share
+    /// a peer set.
+    pub(crate) fn add(&mut self, action: Action, peers: Option<BTreeSet<Arc<PeerDefinition>>>) {
+        if self.rules.last().is_some_and(RuleDefinition::matches_any_peer)
+            || peers.as_ref().is_some_and(BTreeSet::is_empty)
         {
             return;
         }
@@ -103,16 +108,16 @@ impl TierPart {
             return;
         }
         match self.rules.last_mut().filter(|last| last.action == action) {
-            Some(last) => match (&mut last.remotes, remotes) {
+            Some(last) => match (&mut last.peers, peers) {
                 (Some(all), Some(more)) => all.extend(more),
                 (all, _) => *all = None,
             },
-            None => self.rules.push(RulePart { action, remotes }),
+            None => self.rules.push(RuleDefinition { action, peers }),
         }
     }
 
-    /// Leaves out rules at the end that do what the end does.
-    fn tidy(mut self) -> TierPart {
+    /// Drops trailing rules whose action equals the tier's default action.
+    fn trim_redundant_rules(mut self) -> TierDefinition {
         let same = match self.end {
             End::Deny => Action::Deny,
             End::Pass => Action::Pass,
@@ -124,40 +129,41 @@ impl TierPart {
     }
 
     fn decides_everything(&self) -> bool {
-        let is_closed = self.end == End::Deny || self.rules.last().is_some_and(RulePart::is_about_all);
+        let is_closed =
+            self.end == End::Deny || self.rules.last().is_some_and(RuleDefinition::matches_any_peer);
         is_closed && self.rules.iter().all(|rule| rule.action != Action::Pass)
     }
 
-    fn is_idle(&self) -> bool {
+    fn has_no_effect(&self) -> bool {
         self.rules.is_empty() && self.end == End::Pass && !self.is_logged
     }
 }
 
-impl RulePart {
-    fn is_about_all(&self) -> bool {
-        self.remotes.is_none()
+impl RuleDefinition {
+    fn matches_any_peer(&self) -> bool {
+        self.peers.is_none()
     }
 }
 
-impl RemotePart {
-    /// Remotes of a family, if one is given; None if there can be none.
+impl PeerDefinition {
+    /// Builds a peer condition, restricted to `family` if one is given. Returns `None` if no CIDR is left to match.
     pub(crate) fn new(
         remote: &Remote,
         family: Option<Family>,
         port: Option<NamedPort>,
         not_ports: BTreeSet<NamedPort>,
-    ) -> Option<RemotePart> {
+    ) -> Option<PeerDefinition> {
         let mut remote = remote.clone();
         if let Some(family) = family {
             let nets = remote.nets.get_or_insert_with(|| vec![Cidr::everything(family)]);
             nets.retain(|net| net.family() == family);
         }
-        let can_be = remote.nets.as_ref().is_none_or(|nets| !nets.is_empty());
-        can_be.then_some(RemotePart { remote, port, not_ports })
+        let can_match = remote.nets.as_ref().is_none_or(|nets| !nets.is_empty());
+        can_match.then_some(PeerDefinition { remote, port, not_ports })
     }
 
-    /// Whether everybody fits.
-    pub(crate) fn is_everybody(&self) -> bool {
+    /// Returns true if the condition matches any peer.
+    pub(crate) fn matches_any_peer(&self) -> bool {
         let Remote { selector, not_selector, nets, not_nets, pods_only: _ } = &self.remote;
         selector.is_none()
             && not_selector.is_none()
@@ -173,22 +179,24 @@ impl RemotePart {
 mod tests {
     use super::*;
 
-    fn some(net: &str) -> Option<BTreeSet<Arc<RemotePart>>> {
+    fn some(net: &str) -> Option<BTreeSet<Arc<PeerDefinition>>> {
         let remote = Remote { nets: Some(vec![net.parse().unwrap()]), ..Remote::default() };
-        Some([Arc::new(RemotePart::new(&remote, None, None, BTreeSet::new()).unwrap())].into())
+        Some([Arc::new(PeerDefinition::new(&remote, None, None, BTreeSet::new()).unwrap())].into())
     }
 
-    fn tier(end: End, rules: &[(Action, Option<BTreeSet<Arc<RemotePart>>>)]) -> TierPart {
-        let mut tier = TierPart::new(end);
-        rules.iter().for_each(|(action, remotes)| tier.add(*action, remotes.clone()));
+    fn tier(end: End, rules: &[(Action, Option<BTreeSet<Arc<PeerDefinition>>>)]) -> TierDefinition {
+        let mut tier = TierDefinition::new(end);
+        rules.iter().for_each(|(action, peers)| tier.add(*action, peers.clone()));
         tier
     }
 
     #[test]
-    fn what_nothing_comes_to_is_left_out() {
+    fn unreachable_rules_and_tiers_are_dropped() {
         use Action::{Allow, Deny, Log, Pass};
         let (a, b) = (some("10.0.0.0/8"), some("fd00::/8"));
-        let define = |tiers: &[TierPart]| Definition::new(Direction::Ingress, false, false, tiers.to_vec());
+        let define = |tiers: &[TierDefinition]| {
+            PeerSetDefinition::new(Direction::Ingress, false, false, tiers.to_vec())
+        };
         let short = define(&[tier(End::Deny, &[(Allow, a.clone())])]);
         let long = [
             tier(End::Pass, &[(Pass, None)]),

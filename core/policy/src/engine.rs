@@ -1,4 +1,7 @@
-//! The engine: who may talk to whom, kept up to date change by change. What it comes to depends only on what is known now.
+//! Incremental policy compiler: turns policies and endpoints into identities and peer sets (see the crate
+//! documentation).
+//!
+//! The result depends only on the current input, not on the order of changes.
 
 mod endpoints;
 mod hosts;
@@ -17,7 +20,7 @@ use tartan_model::{Cidr, Name, ObjectName};
 
 use crate::address_sets::AddressSets;
 use crate::form::{Direction, Endpoint, NamedPort, Policy, PolicyId, Remote, Stage};
-use crate::identity::Own;
+use crate::identity::OwnMatch;
 use crate::index::{Index, SelectorId, Slot};
 use crate::labels::{EndpointLabels, LabelMap, Namespaces};
 use crate::network_sets::{NetworkSet, NetworkSets, SetKey};
@@ -27,98 +30,104 @@ use crate::slab::Slab;
 use crate::{Selector, waypoint};
 
 pub use hosts::DEFAULT_ALLOW;
-pub(crate) use service_mesh::{MeshRole, either_way};
+pub(crate) use service_mesh::{MeshRole, with_optimistic_tiers};
 
-/// Stands for remotes: a hash of all that they are.
+/// ID of a peer set: a hash of its definition.
 pub type PeerSetId = u64;
-/// Stands for an identity: a hash of all that it is.
+/// ID of an identity: a hash of its contents.
 pub type IdentityId = u64;
 
-/// What has to be looked at anew after a change.
+/// Keys of the compiled tables that an update affected. The caller must read their values from the [`Engine`] again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes<K> {
-    /// Endpoints of which some identity is another, or which are new or gone; host endpoints of this node among them.
+    /// Endpoints that were added, updated or removed, or whose identities changed. Includes this node's host endpoints.
     pub endpoints: BTreeSet<K>,
-    /// Identities that are new or gone.
+    /// Identities that were added or removed.
     pub identities: BTreeSet<IdentityId>,
-    /// Remotes that are new or gone, or judge addresses without a pod otherwise.
+    /// Peer sets that were added or removed, or whose verdicts for non-pod addresses changed.
     pub peer_sets: BTreeSet<PeerSetId>,
-    /// Addresses of remotes that may be judged otherwise.
+    /// Pod addresses whose verdict in a peer set may have changed.
     pub peer_set_entries: BTreeSet<(PeerSetId, IpAddr)>,
-    /// Sets of addresses that are new or gone, or have other addresses.
+    /// Address sets that were added or removed, or whose addresses changed.
     pub address_sets: BTreeSet<u64>,
-    /// Addresses of endpoints of other nodes of which the identity may be another.
+    /// Addresses of pods on other nodes whose identity may have changed.
     pub remote_pods: BTreeSet<IpAddr>,
 }
 
-/// An identity: which remotes are asked for which ports.
+/// The compiled policies of an endpoint in one direction: maps a connection's protocol and ports to the peer set that
+/// gives the verdict. Endpoints with the same compiled policies share an identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The direction.
     pub direction: Direction,
-    /// Where it is asked.
+    /// The stage of packet processing at which the identity is evaluated.
     pub stage: Stage,
-    /// Classes of ports in order; no two share a port of the server and one of the client.
+    /// Sorted port classes. No pair of server port and client port is in more than one class.
     pub classes: Vec<PortClass>,
-    /// The remotes of everything else.
+    /// The peer set for connections that match no port class.
     pub otherwise: PeerSetId,
-    /// The policies, for people.
+    /// Names of the first few policies, for display to the user.
     pub about: String,
-    /// It is of endpoints of other nodes: only what comes from endpoints of this one is judged by it.
+    /// True if the identity belongs to pods on other nodes. It is then evaluated only for traffic whose peer is a pod
+    /// on this node.
     pub is_remote: bool,
-    /// Their rules stand for more than is told apart, and everything is denied.
+    /// True if the rules exceed the compiler's size limit, in which case the identity denies all traffic.
     pub too_much: bool,
 }
 
-/// Ports that policies do not tell apart.
+/// A range of ports of one protocol to which the same rules apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortClass {
-    /// The protocol above IP (IANA).
+    /// IP protocol number (IANA).
     pub protocol: u8,
-    /// The server's first port; of ICMP a type, times 256, and a code.
+    /// First server port of the range. For ICMP, the "port" is `type * 256 + code`.
     pub first: u16,
-    /// Its last port.
+    /// Last server port of the range, inclusive.
     pub last: u16,
-    /// The client's ports, first and last.
+    /// Inclusive range of client ports.
     pub clients: (u16, u16),
-    /// The remotes there.
+    /// The peer set that gives the verdict for connections on these ports.
     pub peers: PeerSetId,
 }
 
-/// What a host endpoint of this node is judged by at a stage in a direction.
+/// The identities of one of this node's host endpoints, for one stage and direction.
+///
+/// Rules can match on the address at the host endpoint's side of a connection, so the identity can vary with that
+/// address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostIdentity {
-    /// Where.
+    /// The stage of packet processing at which the identities are evaluated.
     pub stage: Stage,
-    /// The direction.
     pub direction: Direction,
-    /// Identities by the address at this end of the connection: ranges in order, first and last.
+    /// Sorted, inclusive ranges of the address at this side of the connection, each with its identity.
     pub own: Vec<(IpAddr, IpAddr, IdentityId)>,
-    /// The identity at all other addresses.
+    /// The identity for addresses outside these ranges.
     pub otherwise: IdentityId,
 }
 
-/// Everything that policies are made of, and what they come to. `K` tells endpoints apart.
+/// The policy compiler. Holds its input (policies, endpoints, labels and network sets) and the compiled tables.
+///
+/// `K` is the type of key by which the caller identifies endpoints.
 #[derive(Debug, Clone)]
 pub struct Engine<K> {
     namespaces: Namespaces,
     accounts: BTreeMap<(Name, String), LabelMap>,
     policies: BTreeMap<PolicyId, Policy>,
-    /// Rules of host endpoints that no policy decides about.
+    /// Calico profiles: fallback rules for a host endpoint's connections that no policy allows or denies.
     profiles: BTreeMap<Name, Policy>,
-    /// Who is about whom: the policies that use a selector.
-    subjects: Slab<BTreeSet<PolicyId>>,
-    own: OwnConditions,
-    endpoints: Slab<Known<K>>,
+    /// For each selector ID, the policies that select their endpoints with that selector.
+    policies_by_selector: Slab<BTreeSet<PolicyId>>,
+    own_conditions: OwnConditions,
+    endpoints: Slab<EndpointEntry<K>>,
     slots: HashMap<K, Slot>,
-    /// The pods of this node.
+    /// The pods on this node.
     local: BTreeSet<Slot>,
-    /// The host endpoints of this node.
+    /// The host endpoints of this node, with their identities.
     hosts: BTreeMap<Slot, Vec<HostIdentity>>,
-    /// The host endpoints that judge at addresses, where their links tell; None if none does.
-    judging: BTreeMap<IpAddr, Option<K>>,
+    /// For addresses whose network interface is known, the host endpoint whose policies apply there. `None` means that
+    /// no host endpoint applies.
+    enforcing_hosts: BTreeMap<IpAddr, Option<K>>,
     by_namespace: HashMap<Name, BTreeSet<Slot>>,
-    /// In order, each once. Almost all have one.
+    /// The endpoints that have each address, sorted and without duplicates. Almost every address has only one.
     by_address: HashMap<IpAddr, Vec<Slot>>,
     ports: PortNameIndex,
     index: Index,
@@ -126,64 +135,69 @@ pub struct Engine<K> {
     identities: BTreeMap<IdentityId, (Identity, usize)>,
     peer_sets: BTreeMap<PeerSetId, CompiledPeerSet>,
     address_sets: AddressSets,
-    /// The peer sets that use a selector of endpoints.
-    users: Slab<BTreeSet<PeerSetId>>,
-    /// The peer sets that use a selector of network sets.
-    set_users: Slab<BTreeSet<PeerSetId>>,
-    /// Peer sets that look at the names of ports of endpoints that no selector picks.
-    by_name: BTreeSet<PeerSetId>,
-    /// Whose identities are found anew by [`Engine::settle`].
-    waiting: BTreeSet<Slot>,
-    /// Those that were found since policies or names of ports were others. Some may not be in use any more.
-    found: HashMap<Likeness, Option<IdentityId>>,
-    /// Proxies, waypoints and certificates count.
+    /// For each selector in the endpoint index, the peer sets that use it.
+    peer_sets_by_selector: Slab<BTreeSet<PeerSetId>>,
+    /// For each selector in the network set index, the peer sets that use it.
+    peer_sets_by_set_selector: Slab<BTreeSet<PeerSetId>>,
+    /// Peer sets that can match an endpoint by its named ports alone, without a selector.
+    named_port_peer_sets: BTreeSet<PeerSetId>,
+    /// Endpoints whose identities the next [`Engine::settle`] must recompute.
+    dirty: BTreeSet<Slot>,
+    /// Pod identities computed since the last change to policies or named ports. An entry may refer to an identity that
+    /// has since been released.
+    identity_cache: HashMap<Likeness, Option<IdentityId>>,
+    /// True if service mesh features (proxies, waypoints and client certificates) are enabled.
     has_service_mesh: bool,
-    /// The ranges of pods that share one Ethernet segment over all nodes.
+    /// Address ranges of the pods that share one Ethernet segment across all nodes.
     segment: Vec<Cidr>,
 }
 
-/// All that tells identities of pods apart as long as policies and names of ports stay.
+/// Key of the identity cache. Pods with equal keys have the same identity, as long as policies and named ports do not
+/// change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Likeness {
     direction: Direction,
     /// The pod is on another node.
     is_remote: bool,
-    /// Its proxy asks about what it receives.
-    is_asked: bool,
+    /// A proxy in the pod checks incoming requests with the agent.
+    is_proxied: bool,
     waypoint: Option<ObjectName>,
-    /// The selectors of policies that pick it.
+    /// The policy selectors that match the pod.
     selectors: Vec<SelectorId>,
-    /// Its names of ports.
+    /// The pod's named ports.
     ports: Arc<[NamedPort]>,
-    /// Which conditions of these policies on the pod itself hold.
-    conditions: Vec<Own>,
+    /// The result for each rule that has a condition on the pod itself ([`Rule::own`](crate::form::Rule::own)).
+    conditions: Vec<OwnMatch>,
 }
 
-/// Conditions of rules on the endpoint that they are about. Few policies have any.
+/// Tracks the rules that have a condition on the selected endpoint itself, as opposed to its peer. Few policies have
+/// such rules.
 #[derive(Debug, Clone, Default)]
 struct OwnConditions {
     policies: BTreeSet<PolicyId>,
-    /// Their selectors among those that pick endpoints, with how many use each.
+    /// The conditions' selectors in the endpoint index, with reference counts.
     selectors: BTreeMap<SelectorId, usize>,
-    /// The same among those that pick network sets.
+    /// The conditions' selectors in the network set index, with reference counts.
     set_selectors: BTreeMap<SelectorId, usize>,
 }
 
+/// An endpoint with its key and its current identities.
 #[derive(Debug, Clone)]
-struct Known<K> {
+struct EndpointEntry<K> {
     key: K,
     endpoint: Endpoint,
-    /// Its identities by direction; of a host endpoint none. A remote pod has one for egress only in a segment.
+    /// The pod's identity for each direction. Always `None` for host endpoints. A pod on another node has an egress
+    /// identity only if it is in the shared Ethernet segment.
     identities: [Option<IdentityId>; 2],
 }
 
-/// What tells endpoints apart.
+/// A type by which the caller identifies endpoints.
 pub trait Key: Clone + Ord + Hash {}
 
 impl<K: Clone + Ord + Hash> Key for K {}
 
 impl<K: Ord> Changes<K> {
-    /// Nothing.
+    /// Returns an empty set of changes.
     pub(crate) fn none() -> Self {
         Changes {
             endpoints: BTreeSet::new(),
@@ -195,7 +209,7 @@ impl<K: Ord> Changes<K> {
         }
     }
 
-    /// Adds what follows from another change.
+    /// Merges in the changes of another update.
     pub(crate) fn extend(&mut self, more: Changes<K>) {
         self.endpoints.extend(more.endpoints);
         self.identities.extend(more.identities);
@@ -205,12 +219,12 @@ impl<K: Ord> Changes<K> {
         self.remote_pods.extend(more.remote_pods);
     }
 
-    /// Whether nothing has changed.
+    /// Returns true if nothing changed.
     pub fn is_empty(&self) -> bool {
         self.endpoints.is_empty() && !self.is_about_verdicts()
     }
 
-    /// Whether some connection may be judged otherwise than before.
+    /// Returns true if any table other than `endpoints` changed, so that the verdict of a connection may have changed.
     pub fn is_about_verdicts(&self) -> bool {
         !(self.identities.is_empty()
             && self.peer_sets.is_empty()
@@ -227,13 +241,13 @@ impl<K> Default for Engine<K> {
             accounts: BTreeMap::new(),
             policies: BTreeMap::new(),
             profiles: BTreeMap::new(),
-            subjects: Slab::default(),
-            own: OwnConditions::default(),
+            policies_by_selector: Slab::default(),
+            own_conditions: OwnConditions::default(),
             endpoints: Slab::default(),
             slots: HashMap::new(),
             local: BTreeSet::new(),
             hosts: BTreeMap::new(),
-            judging: BTreeMap::new(),
+            enforcing_hosts: BTreeMap::new(),
             by_namespace: HashMap::new(),
             by_address: HashMap::new(),
             ports: PortNameIndex::default(),
@@ -242,18 +256,18 @@ impl<K> Default for Engine<K> {
             identities: BTreeMap::new(),
             peer_sets: BTreeMap::new(),
             address_sets: AddressSets::default(),
-            users: Slab::default(),
-            set_users: Slab::default(),
-            by_name: BTreeSet::new(),
-            waiting: BTreeSet::new(),
-            found: HashMap::new(),
+            peer_sets_by_selector: Slab::default(),
+            peer_sets_by_set_selector: Slab::default(),
+            named_port_peer_sets: BTreeSet::new(),
+            dirty: BTreeSet::new(),
+            identity_cache: HashMap::new(),
             has_service_mesh: false,
             segment: Vec::new(),
         }
     }
 }
 
-/// How many endpoints call a port so.
+/// Index of named ports: for each name and protocol, the port numbers in use and how many endpoints declare each.
 #[derive(Debug, Clone, Default)]
 struct PortNameIndex(BTreeMap<(String, u8), BTreeMap<u16, usize>>);
 
@@ -265,71 +279,73 @@ impl PortNames for PortNameIndex {
 }
 
 impl<K: Key> Engine<K> {
-    /// Learns a policy, or that there is none of this name any more.
+    /// Adds or replaces a policy, or removes it if `policy` is `None`, and recompiles immediately.
     pub fn set_policy(&mut self, id: &PolicyId, policy: Option<Policy>) -> Changes<K> {
         self.put_policy(id, policy);
         self.settle()
     }
 
-    /// The same, of which what it comes to waits for [`Engine::settle`]: an endpoint that many policies are about is looked
-    /// at once for all of them.
+    /// Adds, replaces or removes a policy, but defers compilation to [`Engine::settle`]. After a batch of updates, an
+    /// endpoint that many policies select is then compiled only once.
     pub fn put_policy(&mut self, id: &PolicyId, policy: Option<Policy>) {
         if self.policies.get(id) == policy.as_ref() {
             return;
         }
-        self.found.clear();
+        self.identity_cache.clear();
         if let Some(policy) = self.policies.remove(id) {
-            self.count_own(&policy, false);
+            self.track_own_conditions(&policy, false);
             if let Some(selector) = self.index.find(&policy.selector) {
-                self.waiting.extend(self.index.picked(selector));
-                self.forget_subject(selector, id);
+                self.dirty.extend(self.index.matched(selector));
+                self.release_policy_selector(selector, id);
             }
         }
         if let Some(policy) = policy {
-            let selector = self.acquire(&policy.selector);
-            self.waiting.extend(self.index.picked(selector));
-            if let Some(policies) = self.subjects.or_default(selector) {
+            let selector = self.acquire_selector(&policy.selector);
+            self.dirty.extend(self.index.matched(selector));
+            if let Some(policies) = self.policies_by_selector.or_default(selector) {
                 policies.insert(id.clone());
             }
-            self.count_own(&policy, true);
+            self.track_own_conditions(&policy, true);
             self.policies.insert(id.clone(), policy);
         }
     }
 
-    /// Learns the rules of a profile, or that there is none of this name any more; what it comes to waits as well.
+    /// Adds, replaces or removes the rules of a Calico profile. Takes effect at the next [`Engine::settle`].
     pub(crate) fn put_profile(&mut self, name: &Name, rules: Option<Policy>) {
         if self.profiles.get(name) == rules.as_ref() {
             return;
         }
         if let Some(rules) = self.profiles.remove(name) {
-            self.count_own(&rules, false);
+            self.track_own_conditions(&rules, false);
         }
         if let Some(rules) = rules {
-            self.count_own(&rules, true);
+            self.track_own_conditions(&rules, true);
             self.profiles.insert(name.clone(), rules);
         }
-        self.waiting.extend(self.hosts.keys());
+        self.dirty.extend(self.hosts.keys());
     }
 
-    /// Sets the ranges of the pods in a segment. Their broadcasts are evaluated by the receiver's node, which therefore needs the
-    /// egress identities of remote pods. The result waits for [`Engine::settle`].
+    /// Sets the address ranges of the pods that share an Ethernet segment. Takes effect at the next [`Engine::settle`].
+    ///
+    /// Broadcasts from these pods are evaluated on the receiver's node, which therefore needs the egress identities of
+    /// pods on other nodes.
     pub(crate) fn set_segment(&mut self, ranges: Vec<Cidr>) {
         if self.segment != ranges {
             self.segment = ranges;
             let remote = self.endpoints.iter().filter(|(_, it)| !it.endpoint.local && !it.endpoint.is_host());
-            self.waiting.extend(remote.map(|(slot, _)| slot));
+            self.dirty.extend(remote.map(|(slot, _)| slot));
         }
     }
 
-    /// What policies come to that were put.
+    /// Compiles all deferred updates and returns the resulting changes.
     pub fn settle(&mut self) -> Changes<K> {
         let mut changes = Changes::none();
-        let waiting = std::mem::take(&mut self.waiting);
-        self.identify(waiting, &mut changes);
+        let dirty = std::mem::take(&mut self.dirty);
+        self.update_identities(dirty, &mut changes);
         changes
     }
 
-    /// Learns the labels of a namespace, or that there is no such object.
+    /// Sets the labels of a namespace. `None` means that the Namespace object does not exist.
     pub fn set_namespace(&mut self, name: &Name, labels: Option<LabelMap>) -> Changes<K> {
         let before = match labels {
             Some(labels) => self.namespaces.insert(name.clone(), labels),
@@ -339,16 +355,16 @@ impl<K: Key> Engine<K> {
             return Changes::none();
         }
         let all = self.by_namespace.get(name).cloned().unwrap_or_default();
-        let has_other_waypoint = waypoint::differs(before.as_ref(), self.namespaces.get(name));
-        let anew = if has_other_waypoint { all.clone() } else { BTreeSet::new() };
-        let mut changes = self.look_again(all);
-        self.identify(anew, &mut changes);
-        let of_sets = self.sets.look_again(&self.namespaces, name);
-        self.follow_sets(&of_sets, &mut changes);
+        let waypoint_changed = waypoint::waypoint_changed(before.as_ref(), self.namespaces.get(name));
+        let to_update = if waypoint_changed { all.clone() } else { BTreeSet::new() };
+        let mut changes = self.reindex(all);
+        self.update_identities(to_update, &mut changes);
+        let set_change = self.sets.reindex_namespace(&self.namespaces, name);
+        self.apply_set_change(&set_change, &mut changes);
         changes
     }
 
-    /// Learns the labels of a service account, or that there is no such object.
+    /// Sets the labels of a service account. `None` means that the ServiceAccount object does not exist.
     pub fn set_account(&mut self, namespace: &Name, name: &str, labels: Option<LabelMap>) -> Changes<K> {
         let key = (namespace.clone(), name.to_owned());
         match labels {
@@ -357,65 +373,66 @@ impl<K: Key> Engine<K> {
         };
         let all = self.by_namespace.get(namespace).into_iter().flatten().copied();
         let has = |slot: &Slot| {
-            let account = self.endpoints.get(*slot).and_then(|known| known.endpoint.account.as_ref());
+            let account = self.endpoints.get(*slot).and_then(|entry| entry.endpoint.account.as_ref());
             account.is_some_and(|account| account.as_str() == name)
         };
         let all = all.filter(has).collect();
-        self.look_again(all)
+        self.reindex(all)
     }
 
-    /// Learns a network set, or that it is gone.
+    /// Adds or replaces a network set, or removes it if `set` is `None`.
     pub(crate) fn set_network_set(&mut self, key: &SetKey<K>, set: Option<NetworkSet>) -> Changes<K> {
         let mut changes = Changes::none();
         if let Some(change) = self.sets.put(&self.namespaces, key, set) {
-            self.follow_sets(&change, &mut changes);
+            self.apply_set_change(&change, &mut changes);
         }
         changes
     }
 
-    fn acquire(&mut self, selector: &Selector) -> SelectorId {
+    fn acquire_selector(&mut self, selector: &Selector) -> SelectorId {
         let (namespaces, accounts, endpoints) = (&self.namespaces, &self.accounts, &self.endpoints);
         self.index
             .acquire(selector, |slot| Some(labels(namespaces, accounts, &endpoints.get(slot)?.endpoint)))
     }
 
-    fn forget_subject(&mut self, selector: SelectorId, id: &PolicyId) {
-        if let Some(policies) = self.subjects.get_mut(selector) {
+    fn release_policy_selector(&mut self, selector: SelectorId, id: &PolicyId) {
+        if let Some(policies) = self.policies_by_selector.get_mut(selector) {
             policies.remove(id);
             if policies.is_empty() {
-                self.subjects.take(selector);
+                self.policies_by_selector.take(selector);
             }
         }
         self.index.release(selector);
     }
 
-    /// Notes the conditions of a policy's rules on the endpoint itself, or forgets them.
-    fn count_own(&mut self, policy: &Policy, is_there: bool) {
+    /// Registers or unregisters the selectors that a policy's rules use in conditions on the selected endpoint itself.
+    fn track_own_conditions(&mut self, policy: &Policy, is_added: bool) {
         let own: Vec<&Remote> = policy.all_rules().filter_map(|rule| rule.own.as_ref()).collect();
         if own.is_empty() {
             return;
         }
-        if is_there {
-            self.own.policies.insert(policy.id.clone());
+        if is_added {
+            self.own_conditions.policies.insert(policy.id.clone());
         } else {
-            self.own.policies.remove(&policy.id);
+            self.own_conditions.policies.remove(&policy.id);
         }
         for remote in own {
             for selector in remote.selector.iter().chain(&remote.not_selector) {
-                let id = if is_there { Some(self.acquire(selector)) } else { self.index.find(selector) };
-                count(&mut self.own.selectors, id, is_there);
-                if let Some(id) = id.filter(|_| !is_there) {
+                let id =
+                    if is_added { Some(self.acquire_selector(selector)) } else { self.index.find(selector) };
+                update_refcount(&mut self.own_conditions.selectors, id, is_added);
+                if let Some(id) = id.filter(|_| !is_added) {
                     self.index.release(id);
                 }
                 if remote.pods_only {
                     continue;
                 }
-                let id = match is_there {
+                let id = match is_added {
                     true => Some(self.sets.acquire(&self.namespaces, selector)),
                     false => self.sets.find(selector),
                 };
-                count(&mut self.own.set_selectors, id, is_there);
-                if let Some(id) = id.filter(|_| !is_there) {
+                update_refcount(&mut self.own_conditions.set_selectors, id, is_added);
+                if let Some(id) = id.filter(|_| !is_added) {
                     self.sets.release(id);
                 }
             }
@@ -423,16 +440,17 @@ impl<K: Key> Engine<K> {
     }
 }
 
-/// Counts one more, or one less; what nobody uses goes.
-fn count(users: &mut BTreeMap<SelectorId, usize>, id: Option<SelectorId>, is_more: bool) {
+/// Increments or decrements a selector's reference count, and removes the entry when the count reaches zero.
+fn update_refcount(users: &mut BTreeMap<SelectorId, usize>, id: Option<SelectorId>, increment: bool) {
     let Some(id) = id else { return };
     let number = users.entry(id).or_default();
-    *number = if is_more { *number + 1 } else { number.saturating_sub(1) };
+    *number = if increment { *number + 1 } else { number.saturating_sub(1) };
     if *number == 0 {
         users.remove(&id);
     }
 }
 
+/// Collects the labels that selectors can match for an endpoint: its own, its namespace's and its service account's.
 fn labels<'a>(
     namespaces: &'a Namespaces,
     accounts: &'a BTreeMap<(Name, String), LabelMap>,

@@ -1,125 +1,132 @@
-//! Why a connection may be or may not: the policies walked one by one, as they are written.
+//! Explains why a connection is allowed or denied, by evaluating the policies rule by rule instead of using the
+//! compiled tables.
 
 use crate::Selector;
 use crate::call::{Call, Certificate, fits};
-use crate::engine::{Engine, Key, either_way};
+use crate::engine::{Engine, Key, with_optimistic_tiers};
 use crate::form::{Action, Direction, End, Judgement, Policy, PolicyId, Rule, Stage, Verdict};
-use crate::walk::Walk;
+use crate::walk::RuleMatcher;
 
 pub use crate::flow::{Flow, USUAL_CLIENT_PORT};
 
-/// Why it may be or may not.
+/// The verdict for a connection, with the rules that led to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// What becomes of it.
     pub verdict: Verdict,
-    /// The step that decides; None if nobody is isolated.
+    /// The step that decided the verdict. `None` if no policy decided, as when neither endpoint is isolated.
     pub decisive: Option<Step>,
-    /// Every rule that was asked, in order.
+    /// Every rule that was evaluated, in order.
     pub steps: Vec<Step>,
-    /// If no call was asked about: the only ones that may be, as [`Calls::texts`](crate::calls::Calls::texts) has them. All may
-    /// if there is none here.
+    /// The HTTP requests that the connection is restricted to, formatted by
+    /// [`Calls::texts`](crate::calls::Calls::texts). Empty if all requests are allowed, or if the query named a
+    /// specific request.
     pub calls: Vec<String>,
 }
 
-/// A rule that was asked, or the end of a tier.
+/// One step of an explanation: an evaluated rule, or a tier's default action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// Whose side: the client's egress or the server's ingress.
+    /// Egress for the client's policies, ingress for the server's.
     pub direction: Direction,
-    /// The policy; at the end of a tier the first of those that are about the endpoint. Behind the profiles of a host
-    /// endpoint it is the host endpoint.
+    /// The policy that contains the rule. For a tier's default action, the tier's first policy that selects the
+    /// endpoint. For the final deny after a host endpoint's profiles, the host endpoint itself.
     pub policy: PolicyId,
-    /// The rule as it is written, counted from 0; None at the end of a tier.
+    /// Zero-based index of the rule in the source object. `None` for a tier's default action.
     pub rule: Option<usize>,
-    /// What it does; None if it is about something else.
+    /// The action taken. `None` if the rule did not match.
     pub action: Option<Action>,
-    /// It is about the connection, and asks for something that only a proxy can see.
+    /// True if the rule matches the connection but also has a condition that only a proxy can check.
     pub asks_call: bool,
-    /// The policy lets the connection pass untracked, and no rule its answers.
+    /// True if the policy allows the connection without connection tracking, but no rule allows the replies.
     pub is_unanswered: bool,
 }
 
-/// A call that is asked about: what the client's certificate says, and what is called. None stands for any.
-type Asked<'a> = Option<(&'a Certificate, &'a Call)>;
+/// The client certificate and request to explain. `None` explains the connection as a whole, for any request.
+type RequestQuery<'a> = Option<(&'a Certificate, &'a Call)>;
 
 impl<K: Key> Engine<K> {
-    /// Why a connection may be or may not. It may if some call in it may. One end to itself always may. Which links it passes
-    /// is not known here, so what host endpoints say of forwarded traffic is left out: ask [`Engine::explain_host`].
+    /// Explains why a connection is allowed or denied. It is allowed if at least one request on it would be. A
+    /// connection from an address to itself is always allowed.
+    ///
+    /// The engine does not know which interfaces a connection crosses, so host endpoint policies for forwarded traffic
+    /// are not included. Use [`Engine::explain_host`] for those.
     pub fn explain(&self, flow: &Flow) -> Explanation {
         self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], None)
     }
 
-    /// The same by the policies of one side only.
+    /// Explains a connection using only the client's egress policies or only the server's ingress policies.
     pub fn explain_side(&self, flow: &Flow, direction: Direction) -> Explanation {
         self.explain_sides(flow, &[direction], None)
     }
 
-    /// Why a call in a connection may be or may not.
+    /// Explains why a specific request on a connection is allowed or denied.
     pub(crate) fn explain_call(&self, flow: &Flow, certificate: &Certificate, call: &Call) -> Explanation {
         self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], Some((certificate, call)))
     }
 
-    /// Why a connection of a pod may or may not pass a host endpoint of the pod's node: ingress where it comes in, and egress where it
-    /// leaves. `called` is the same connection as its client opens it, before any translation; None if its port is always open, so
-    /// that only [`Stage::Forwarded`] is asked.
+    /// Explains why a pod's connection is allowed or denied at a host endpoint of the pod's node. `direction` is
+    /// ingress where the connection enters the node, and egress where it leaves.
+    ///
+    /// `pre_dnat` is the same connection as the client opened it, before any NAT. Pass `None` if a failsafe rule keeps
+    /// the port open, in which case only [`Stage::Forwarded`] is evaluated.
     pub fn explain_host(
         &self,
         host: &K,
         direction: Direction,
         flow: &Flow,
-        called: Option<&Flow>,
+        pre_dnat: Option<&Flow>,
     ) -> Explanation {
-        let walks = self.passing_walks(host, flow, direction);
-        let by_packet: Vec<Walk<'_, K>> = match (called, direction) {
+        let matchers = self.transit_matchers(host, flow, direction);
+        let by_packet: Vec<RuleMatcher<'_, K>> = match (pre_dnat, direction) {
             (None, _) => Vec::new(),
-            (Some(called), Direction::Ingress) => self.passing_walks(host, called, direction),
-            // Each answer is judged by itself as it comes in.
-            (Some(_), Direction::Egress) => walks.iter().filter_map(Walk::answer).collect(),
+            (Some(pre_dnat), Direction::Ingress) => self.transit_matchers(host, pre_dnat, direction),
+            // The untracked stage evaluates each incoming reply packet on its own.
+            (Some(_), Direction::Egress) => matchers.iter().filter_map(RuleMatcher::reply).collect(),
         };
-        let asked: [(Vec<Walk<'_, K>>, &[Stage]); 2] = match direction {
+        let passes: [(Vec<RuleMatcher<'_, K>>, &[Stage]); 2] = match direction {
             Direction::Ingress => {
-                [(by_packet, &[Stage::Untracked, Stage::BeforeDnat]), (walks, &[Stage::Forwarded])]
+                [(by_packet, &[Stage::Untracked, Stage::BeforeDnat]), (matchers, &[Stage::Forwarded])]
             }
-            Direction::Egress => [(walks, &[Stage::Forwarded]), (by_packet, &[Stage::Untracked])],
+            Direction::Egress => [(matchers, &[Stage::Forwarded]), (by_packet, &[Stage::Untracked])],
         };
-        let mut all = Explanation::open();
-        for (walks, stages) in asked {
-            let told = walks.into_iter().filter_map(|walk| {
-                let mut explainer = Explainer { walk, asked: None, steps: Vec::new() };
-                Some((explainer.stages(stages)?, explainer.steps))
+        let mut all = Explanation::allowed();
+        for (matchers, stages) in passes {
+            let results = matchers.into_iter().filter_map(|matcher| {
+                let mut explainer = Explainer { matcher, query: None, steps: Vec::new() };
+                Some((explainer.evaluate_stages(stages)?, explainer.steps))
             });
-            let Some((judgement, steps)) = told.max_by_key(|(judgement, _)| *judgement) else { continue };
+            let Some((verdict, steps)) = results.max_by_key(|(verdict, _)| *verdict) else { continue };
             all.add(steps);
-            if judgement == Judgement::Deny {
+            if verdict == Judgement::Deny {
                 all.verdict = Verdict::Deny;
                 return all;
             }
-            // What may be called is not asked about again where it comes in.
-            if judgement == Judgement::Allow && direction == Direction::Ingress {
+            // On ingress, an allow at the untracked or pre-DNAT stage is final, so the forwarded stage is skipped.
+            if verdict == Judgement::Allow && direction == Direction::Ingress {
                 return all;
             }
         }
         all
     }
 
-    fn explain_sides(&self, flow: &Flow, directions: &[Direction], asked: Asked<'_>) -> Explanation {
-        let mut all = Explanation::open();
+    fn explain_sides(&self, flow: &Flow, directions: &[Direction], query: RequestQuery<'_>) -> Explanation {
+        let mut all = Explanation::allowed();
         if flow.client == flow.server {
             return all;
         }
-        for walks in directions.iter().flat_map(|direction| self.walks(flow, *direction)) {
-            let explainers = walks.into_iter().map(|walk| Explainer { walk, asked, steps: Vec::new() });
-            // Who is at the other end is not certain if two say so: it is allowed what both are.
-            let told = explainers.filter_map(Explainer::judge).max_by_key(|(judgement, _)| *judgement);
-            let Some((judgement, steps)) = told else { continue };
+        for matchers in directions.iter().flat_map(|direction| self.matchers(flow, *direction)) {
+            let explainers =
+                matchers.into_iter().map(|matcher| Explainer { matcher, query, steps: Vec::new() });
+            // If two pods claim the peer's address, the real owner is unknown, so the stricter verdict wins.
+            let strictest = explainers.filter_map(Explainer::evaluate).max_by_key(|(verdict, _)| *verdict);
+            let Some((verdict, steps)) = strictest else { continue };
             all.add(steps);
-            if judgement == Judgement::Deny {
+            if verdict == Judgement::Deny {
                 all.verdict = Verdict::Deny;
                 return all;
             }
         }
-        if asked.is_none() && all.steps.iter().any(|step| step.asks_call) {
+        if query.is_none() && all.steps.iter().any(|step| step.asks_call) {
             all.calls = self.calls(flow, &Certificate::Unknown).texts();
         }
         all
@@ -127,12 +134,12 @@ impl<K: Key> Engine<K> {
 }
 
 impl Explanation {
-    /// Allowed, as no rule was asked.
-    fn open() -> Explanation {
+    /// Returns the initial explanation: allowed, with no rules evaluated.
+    fn allowed() -> Explanation {
         Explanation { verdict: Verdict::Allow, decisive: None, steps: Vec::new(), calls: Vec::new() }
     }
 
-    /// Adds rules that were asked. Those that are about something else decide nothing, nor does one that only logs.
+    /// Appends steps and updates the decisive step, which is the last one that matched and is not a `Log` rule.
     fn add(&mut self, steps: Vec<Step>) {
         self.steps.extend(steps);
         let decides = |step: &&Step| step.action.is_some_and(|action| action != Action::Log);
@@ -140,74 +147,76 @@ impl Explanation {
     }
 }
 
-/// Asks the rules about an endpoint, and notes each.
+/// Evaluates the rules that apply to one endpoint, and records each as a [`Step`].
 struct Explainer<'a, K> {
-    walk: Walk<'a, K>,
-    asked: Asked<'a>,
+    matcher: RuleMatcher<'a, K>,
+    query: RequestQuery<'a>,
     steps: Vec<Step>,
 }
 
 impl<K: Key> Explainer<'_, K> {
-    /// What becomes of the connection at this end, with every step; None if nothing is said of it.
-    fn judge(mut self) -> Option<(Judgement, Vec<Step>)> {
-        let Walk { engine, direction, slot, endpoint, is_asked, .. } = self.walk;
+    /// Returns the verdict at this end of the connection with all its steps, or `None` if no policy applies.
+    fn evaluate(mut self) -> Option<(Judgement, Vec<Step>)> {
+        let RuleMatcher { engine, direction, slot, endpoint, is_proxied, .. } = self.matcher;
         if !endpoint.is_host() {
             let mut policies = engine.policies_of_pod(slot, direction);
-            if is_asked && self.asked.is_none() {
-                policies = either_way(&policies, direction);
+            if is_proxied && self.query.is_none() {
+                policies = with_optimistic_tiers(&policies, direction);
             }
             let policies: Vec<&Policy> = policies.iter().map(|policy| &**policy).collect();
-            let judgement = (!policies.is_empty()).then(|| self.tiers(&policies, Stage::Local))?;
-            return Some((judgement, self.steps));
+            let verdict = (!policies.is_empty()).then(|| self.evaluate_tiers(&policies, Stage::Local))?;
+            return Some((verdict, self.steps));
         }
-        let mut judgement = self.stages(&[Stage::Untracked]);
-        if judgement == Some(Judgement::Allow) {
-            let passing = self.steps.last().filter(|_| !self.is_answered()).cloned();
+        let mut verdict = self.evaluate_stages(&[Stage::Untracked]);
+        if verdict == Some(Judgement::Allow) {
+            let passing = self.steps.last().filter(|_| !self.allows_replies()).cloned();
             if let Some(step) = passing {
                 let (rule, action) = (None, Some(Action::Deny));
                 self.steps.push(Step { rule, action, is_unanswered: true, ..step });
-                judgement = Some(Judgement::Deny);
+                verdict = Some(Judgement::Deny);
             }
-        } else if judgement != Some(Judgement::Deny) {
-            judgement = self.stages(&[Stage::BeforeDnat, Stage::Local]).or(judgement);
+        } else if verdict != Some(Judgement::Deny) {
+            verdict = self.evaluate_stages(&[Stage::BeforeDnat, Stage::Local]).or(verdict);
         }
-        judgement.map(|judgement| (judgement, self.steps))
+        verdict.map(|verdict| (verdict, self.steps))
     }
 
-    /// What stages of a host endpoint say, one after the other until one decides; None if nothing is asked there.
-    fn stages(&mut self, stages: &[Stage]) -> Option<Judgement> {
-        let Walk { engine, direction, slot, .. } = self.walk;
-        let mut judgement = None;
+    /// Evaluates a host endpoint's stages in order until one decides. Returns `None` if none of the stages has
+    /// policies.
+    fn evaluate_stages(&mut self, stages: &[Stage]) -> Option<Judgement> {
+        let RuleMatcher { engine, direction, slot, .. } = self.matcher;
+        let mut verdict = None;
         for stage in stages {
-            let Some((policies, behind)) = engine.rules_of_host(slot, direction, *stage) else { continue };
-            let policies: Vec<&Policy> = policies.into_iter().chain(&behind).collect();
-            judgement = Some(self.tiers(&policies, *stage));
-            if judgement != Some(Judgement::Undecided) {
+            let Some((policies, fallback)) = engine.rules_of_host(slot, direction, *stage) else { continue };
+            let policies: Vec<&Policy> = policies.into_iter().chain(&fallback).collect();
+            verdict = Some(self.evaluate_tiers(&policies, *stage));
+            if verdict != Some(Judgement::Undecided) {
                 break;
             }
         }
-        judgement
+        verdict
     }
 
-    /// Whether answers pass to a connection that passes untracked. They are judged by themselves: without tracking, or as new
-    /// connections if the kernel takes them for such.
-    fn is_answered(&self) -> bool {
-        let Some(walk) = self.walk.answer() else { return true };
+    /// Returns true if replies to an untracked connection are allowed. Replies are evaluated on their own: at the
+    /// untracked stage, and also as new connections if conntrack would treat them as new.
+    fn allows_replies(&self) -> bool {
+        let Some(matcher) = self.matcher.reply() else { return true };
         let all = [Stage::Untracked, Stage::BeforeDnat, Stage::Local];
-        let stages = if walk.may_begin() { all.as_slice() } else { &[Stage::Untracked] };
-        Explainer { walk, asked: None, steps: Vec::new() }.stages(stages) == Some(Judgement::Allow)
+        let stages = if matcher.reply_starts_connection() { all.as_slice() } else { &[Stage::Untracked] };
+        Explainer { matcher, query: None, steps: Vec::new() }.evaluate_stages(stages)
+            == Some(Judgement::Allow)
     }
 
-    /// What tiers say, one after the other.
-    fn tiers(&mut self, policies: &[&Policy], stage: Stage) -> Judgement {
+    /// Evaluates the policies tier by tier until one tier allows or denies.
+    fn evaluate_tiers(&mut self, policies: &[&Policy], stage: Stage) -> Judgement {
         let is_early = matches!(stage, Stage::Untracked | Stage::BeforeDnat);
         for tier in policies.chunk_by(|one, next| one.tier == next.tier) {
-            let action = tier.iter().find_map(|policy| self.policy(policy));
+            let action = tier.iter().find_map(|policy| self.evaluate_policy(policy));
             match (action, tier.first()) {
                 (Some(Action::Allow), _) => return Judgement::Allow,
                 (Some(Action::Deny), _) => return Judgement::Deny,
                 (None, Some(first)) if first.tier.end == End::Deny && !is_early => {
-                    self.steps.push(Step::end(self.walk.direction, first));
+                    self.steps.push(Step::end(self.matcher.direction, first));
                     return Judgement::Deny;
                 }
                 _ => {}
@@ -216,20 +225,20 @@ impl<K: Key> Explainer<'_, K> {
         if is_early { Judgement::Undecided } else { Judgement::Allow }
     }
 
-    /// What the first rule does that is about the connection and decides.
-    fn policy(&mut self, policy: &Policy) -> Option<Action> {
-        for rule in policy.rules(self.walk.direction).unwrap_or_default() {
-            let concerns = self.walk.concerns(rule);
-            if !concerns && crate::authorization::is_implied(policy, rule) {
+    /// Returns the action of the policy's first matching rule, not counting `Log` rules.
+    fn evaluate_policy(&mut self, policy: &Policy) -> Option<Action> {
+        for rule in policy.rules(self.matcher.direction).unwrap_or_default() {
+            let matches_connection = self.matcher.matches_connection(rule);
+            if !matches_connection && crate::authorization::is_implied(policy, rule) {
                 continue;
             }
-            let action = (concerns && self.holds(rule)).then_some(rule.action);
-            self.note(Step {
-                direction: self.walk.direction,
+            let action = (matches_connection && self.matches_proxy_conditions(rule)).then_some(rule.action);
+            self.record(Step {
+                direction: self.matcher.direction,
                 policy: policy.id.clone(),
                 rule: Some(rule.number),
                 action,
-                asks_call: concerns && rule.asks_call(),
+                asks_call: matches_connection && rule.asks_call(),
                 is_unanswered: false,
             });
             if action.is_some_and(|action| action != Action::Log) {
@@ -239,8 +248,8 @@ impl<K: Key> Explainer<'_, K> {
         None
     }
 
-    /// Notes a step. Rules that stand for one that is written are one step.
-    fn note(&mut self, step: Step) {
+    /// Records a step. Internal rules that were expanded from the same source rule are merged into one step.
+    fn record(&mut self, step: Step) {
         match self.steps.last_mut() {
             Some(last) if last.rule == step.rule && last.policy == step.policy => {
                 if last.action.is_none() {
@@ -252,22 +261,23 @@ impl<K: Key> Explainer<'_, K> {
         }
     }
 
-    /// Whether a rule that is about the connection is about the call, too.
-    fn holds(&self, rule: &Rule) -> bool {
-        let Some((certificate, call)) = self.asked.filter(|_| self.walk.is_asked) else {
-            return rule.counts(self.walk.is_asked);
+    /// Checks the request and certificate conditions of a rule that already matches the connection.
+    fn matches_proxy_conditions(&self, rule: &Rule) -> bool {
+        let Some((certificate, call)) = self.query.filter(|_| self.matcher.is_proxied) else {
+            return rule.applies_to_connection(self.matcher.is_proxied);
         };
         let is_client = |selector: &Selector| {
-            // What cannot be known fits what denies.
-            self.walk.engine.names(certificate, selector).unwrap_or(rule.action == Action::Deny)
+            // Fail closed: an unknown certificate matches only deny rules.
+            self.matcher.engine.names(certificate, selector).unwrap_or(rule.action == Action::Deny)
         };
         rule.certificate.as_ref().is_none_or(is_client)
-            && rule.call.as_ref().is_none_or(|asked| fits(asked, call, rule.action))
+            && rule.call.as_ref().is_none_or(|condition| fits(condition, call, rule.action))
     }
 }
 
 impl Step {
-    /// The end of a tier that denies, by the first of its policies that are about the endpoint.
+    /// Returns the step for a tier's default deny, attributed to `first`, the tier's first policy that selects the
+    /// endpoint.
     pub(crate) fn end(direction: Direction, first: &Policy) -> Step {
         let (policy, action) = (first.id.clone(), Some(Action::Deny));
         Step { direction, policy, rule: None, action, asks_call: false, is_unanswered: false }

@@ -1,4 +1,4 @@
-//! Connections that are asked about.
+//! The addresses, protocol and ports of a connection that is evaluated against policies.
 
 use std::net::IpAddr;
 
@@ -6,36 +6,35 @@ use tartan_api::explain::Explain;
 
 use crate::ports::{ECHO, ICMP};
 
-/// A client's port where nobody has said one: Linux takes most from 32768 to 60999 (`ip_local_port_range`).
+/// Client port to assume if the user gives none. It lies in Linux's default ephemeral range, 32768 to 60999
+/// (`ip_local_port_range`).
 pub const USUAL_CLIENT_PORT: u16 = 40_000;
 
-/// A connection that is asked about.
+/// The 5-tuple of a connection to evaluate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// The client.
     pub client: IpAddr,
-    /// The server, behind all translation.
+    /// The server's address after all NAT.
     pub server: IpAddr,
-    /// The protocol above IP (IANA).
+    /// IP protocol number (IANA).
     pub protocol: u8,
-    /// The server's port; of ICMP the message's type, times 256, and its code; 0 where there is none.
+    /// The server's port. For ICMP, `type * 256 + code`. Zero for other protocols without ports.
     pub port: u16,
-    /// The client's port.
     pub client_port: u16,
 }
 
 impl Flow {
-    /// The connection that a person asks about, between these addresses.
-    pub fn asked(asked: &Explain, client: IpAddr, server: IpAddr) -> Flow {
-        let client_port = asked.source_port.unwrap_or(USUAL_CLIENT_PORT);
-        let protocol = asked.protocol.0;
+    /// Builds the flow for a user's explain query, given the resolved client and server addresses.
+    pub fn asked(query: &Explain, client: IpAddr, server: IpAddr) -> Flow {
+        let client_port = query.source_port.unwrap_or(USUAL_CLIENT_PORT);
+        let protocol = query.protocol.0;
         if !ICMP.contains(&protocol) {
-            return Flow { client, server, protocol, port: asked.port, client_port };
+            return Flow { client, server, protocol, port: query.port, client_port };
         }
-        // Each family has its own.
+        // Use ICMP or ICMPv6 according to the address family, whichever the query named.
         let ([icmp, icmpv6], [echo, echo_v6]) = (ICMP, ECHO);
         let (protocol, echo) = if server.is_ipv4() { (icmp, echo) } else { (icmpv6, echo_v6) };
-        let (kind, code) = asked.icmp.unwrap_or((echo, 0));
+        let (kind, code) = query.icmp.unwrap_or((echo, 0));
         Flow { client, server, protocol, port: u16::from_be_bytes([kind, code]), client_port }
     }
 }

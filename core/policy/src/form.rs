@@ -1,4 +1,5 @@
-//! The internal form: what every kind of policy becomes before it is compiled.
+//! The internal representation of policies and endpoints. Kubernetes, Calico and Istio policies are all translated into
+//! these types before they are compiled.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,33 +18,32 @@ use crate::Selector;
 use crate::labels::{BACKENDS, POOLS};
 use crate::ranges::AddressRanges;
 
-/// TCP's number (IANA, Protocol Numbers).
+/// IP protocol number of TCP (IANA, Protocol Numbers).
 pub(crate) const TCP: u8 = 6;
 
-/// What an object of policy is called. Of policies with one order that with the lesser id is judged first.
+/// Identifies a policy object. Among policies with the same order, the one with the lower ID is evaluated first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyId {
-    /// Its name.
     pub name: Name,
-    /// Its namespace; None for those of the whole cluster.
+    /// `None` for cluster-scoped objects.
     pub namespace: Option<Name>,
-    /// Its kind.
     pub kind: Kind,
 }
 
-/// The kinds of objects that have rules.
+/// The kinds of objects that can contain rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// `networking.k8s.io/v1` NetworkPolicy.
     NetworkPolicy,
-    /// One of Calico's, a ClusterNetworkPolicy, or an AuthorizationPolicy.
+    /// A Calico object, a ClusterNetworkPolicy, or an Istio AuthorizationPolicy.
     Object(PolicyObjectKind),
-    /// A Gateway that is a waypoint. Pods that use it take tunnels from nobody else, if rules about them ask about calls.
+    /// A Gateway that is an Istio waypoint proxy. If a pod uses a waypoint and its rules match on HTTP requests, a
+    /// generated policy of this kind lets only the waypoint open tunnels to the pod.
     Waypoint,
 }
 
 impl PolicyId {
-    /// The id of an object.
+    /// Returns the ID of the object with this kind and name.
     pub fn of(kind: PolicyObjectKind, name: &ObjectName) -> PolicyId {
         let ObjectName { namespace, name } = name.clone();
         PolicyId { name, namespace, kind: Kind::Object(kind) }
@@ -51,7 +51,7 @@ impl PolicyId {
 }
 
 impl fmt::Display for PolicyId {
-    /// Names the kind, unless it is Kubernetes' own.
+    /// Writes `Kind namespace/name`. The kind is omitted for a Kubernetes NetworkPolicy.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
             Kind::NetworkPolicy => {}
@@ -65,44 +65,46 @@ impl fmt::Display for PolicyId {
     }
 }
 
-/// Policies that are judged together. Tiers are judged by order, then by name.
+/// A group of policies that are evaluated together, as in Calico. Tiers are evaluated by order, then by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tier {
-    /// The lower, the earlier.
+    /// Tiers with a lower order are evaluated first.
     pub order: Order,
-    /// Its name.
     pub name: String,
-    /// What becomes of an endpoint's connection that policies of this tier are about and no rule of theirs.
+    /// The default action. Applies if policies of this tier select the endpoint, but none of their rules decides the
+    /// connection.
     pub end: End,
 }
 
-/// What becomes of what no rule of a tier is about.
+/// A tier's default action, taken when none of its rules matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum End {
-    /// It may not be.
+    /// Deny the connection.
     Deny,
-    /// The next tier judges.
+    /// Continue with the next tier.
     Pass,
 }
 
 impl Tier {
-    /// The name of the tier of Kubernetes' own policies, and of those that name none.
+    /// The tier of Kubernetes NetworkPolicies, and of policies that do not specify a tier.
     pub const DEFAULT: &'static str = "default";
-    /// The name of the tier of cluster policies that stand before it.
+    /// The tier of ClusterNetworkPolicies that are evaluated before the default tier.
     pub const ADMIN: &'static str = "kube-admin";
-    /// The name of the tier of cluster policies that stand behind it.
+    /// The tier of ClusterNetworkPolicies that are evaluated after the default tier.
     pub const BASELINE: &'static str = "kube-baseline";
-    /// The name of the tier of Istio's policies that allow: each pod that one is about needs one of them. As no object has a
-    /// blank in its name, nobody can write this tier or those below.
+    /// The tier of Istio's ALLOW policies. If any of them selects a pod, connections to the pod must match at least
+    /// one.
+    ///
+    /// Object names cannot contain spaces, so users cannot define this tier or the other `istio ...` tiers.
     pub const ISTIO_ALLOW: &'static str = "istio allow";
-    /// The name of the tier of Istio's policies that deny.
+    /// The tier of Istio's DENY policies.
     pub const ISTIO_DENY: &'static str = "istio deny";
-    /// Both of these.
+    /// The two tiers that hold Istio's AuthorizationPolicies.
     pub(crate) const OF_ISTIO: [&'static str; 2] = [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY];
-    /// The name of the tier that stands before all others.
+    /// The tier that keeps clients from bypassing a pod's waypoint proxy. It is evaluated before all other tiers.
     pub const WAYPOINT: &'static str = "istio waypoint";
 
-    /// The tier of this name as long as no object says otherwise; None if there is none without an object.
+    /// Returns the built-in tier of this name, if there is one. A Tier object with the same name overrides it.
     pub fn built_in(name: &str) -> Option<Tier> {
         let (order, end) = match name {
             Tier::WAYPOINT => (f64::NEG_INFINITY, End::Pass),
@@ -116,33 +118,31 @@ impl Tier {
         Some(Tier { order: Order::from(order), name: name.into(), end })
     }
 
-    /// The tier of policies whose tier does not exist: they are judged last.
+    /// Returns a placeholder for a tier that policies refer to but that does not exist. It is evaluated last.
     pub fn missing(name: &str) -> Tier {
         Tier { order: Order::LAST, name: name.into(), end: End::Deny }
     }
 }
 
-/// A policy.
+/// A policy of any kind, translated into the internal representation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// What it is called.
     pub id: PolicyId,
-    /// The policies it is judged with.
     pub tier: Tier,
-    /// When among those: the lower, the earlier, then by what it is called.
+    /// Position within the tier. Policies with a lower order are evaluated first, and ties are broken by ID.
     pub order: Order,
-    /// The endpoints that it is about.
+    /// Selects the endpoints that the policy applies to.
     pub selector: Selector,
-    /// Where it judges. Pods are only judged at [`Stage::Local`].
+    /// The stages of packet processing at which the policy applies. Pods are evaluated only at [`Stage::Local`].
     pub stages: BTreeSet<Stage>,
-    /// What it says of connections to them; None if nothing.
+    /// Rules for connections to the selected endpoints. `None` if the policy does not apply to ingress.
     pub ingress: Option<Vec<Rule>>,
-    /// What it says of connections that they open; None if nothing.
+    /// Rules for connections from the selected endpoints. `None` if the policy does not apply to egress.
     pub egress: Option<Vec<Rule>>,
 }
 
 impl Policy {
-    /// The rules of a direction; None if it says nothing of it.
+    /// Returns the rules for a direction, or `None` if the policy does not apply to that direction.
     pub fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         match direction {
             Direction::Ingress => self.ingress.as_deref(),
@@ -150,37 +150,39 @@ impl Policy {
         }
     }
 
-    /// The rules of both directions.
+    /// Returns the ingress rules followed by the egress rules.
     pub(crate) fn all_rules(&self) -> impl Iterator<Item = &Rule> {
         self.ingress.iter().chain(&self.egress).flatten()
     }
 }
 
-/// A rule. It is about connections for which all that it says holds.
+/// A policy rule. It matches a connection if all of its conditions hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// Its place among the rules of its direction as they are written, from 0. Several may stand for one.
+    /// Zero-based index of the rule in the source object's ingress or egress list. One source rule can expand into
+    /// several rules with the same number.
     pub number: usize,
-    /// What becomes of the connection.
+    /// The action to take if the rule matches.
     pub action: Action,
-    /// Only connections of this family.
+    /// If set, the rule matches only this address family.
     pub family: Option<Family>,
-    /// Not those of this protocol.
+    /// If set, the rule does not match this IP protocol.
     pub not_protocol: Option<u8>,
-    /// Only these; None is all, of every protocol.
+    /// Protocols and ports, of which one must match. `None` matches all protocols and ports.
     pub traffic: Option<Vec<Traffic>>,
-    /// What the endpoint itself has to be at the address that it is called by, or calls with.
+    /// Condition on the selected endpoint's own end of the connection: the destination for ingress, the source for
+    /// egress.
     pub own: Option<Remote>,
-    /// Other ends, of which one has to fit; None is everybody.
+    /// Conditions on the peer (the other end of the connection), of which one must match. `None` matches any peer.
     pub remotes: Option<Vec<Remote>>,
-    /// Only these calls, which a proxy has to see.
+    /// Condition on the HTTP request. Only a proxy can check it.
     pub call: Option<Arc<CallMatch>>,
-    /// Only clients with a certificate of a service account with such labels, which a proxy has to see as well.
+    /// Selector for the service account that the client's certificate names. Only a proxy can check it.
     pub certificate: Option<Selector>,
 }
 
 impl Rule {
-    /// A rule about every connection.
+    /// Returns a rule that matches every connection.
     pub fn new(number: usize, action: Action) -> Rule {
         Rule {
             number,
@@ -195,45 +197,54 @@ impl Rule {
         }
     }
 
-    /// Whether it asks for something that only a proxy can see.
+    /// Returns true if the rule matches on the HTTP request or the client certificate, which only a proxy can see.
     pub fn asks_call(&self) -> bool {
         self.call.is_some() || self.certificate.is_some()
     }
 
-    /// Whether it counts where no call is known: a proxy will refuse the rest if one is asked. Else nobody would.
-    pub(crate) fn counts(&self, is_asked: bool) -> bool {
+    /// Returns true if the rule takes part in the verdict for a connection, where the request and certificate are
+    /// unknown.
+    ///
+    /// With a proxy (`is_proxied`), deny rules that need the proxy are left to it, and the other rules are assumed to
+    /// match. Without a proxy, no later check happens: deny rules on HTTP requests block the whole connection, and all
+    /// other rules that need a proxy are ignored.
+    pub(crate) fn applies_to_connection(&self, is_proxied: bool) -> bool {
         match (&self.call, &self.certificate) {
             (None, None) => true,
-            _ if is_asked => self.action != Action::Deny,
+            _ if is_proxied => self.action != Action::Deny,
             (Some(_), None) => self.action == Action::Deny,
             (_, Some(_)) => false,
         }
     }
 
-    /// The same about clients whose certificate names an account with such labels, of these only clients whose address does not
-    /// tell who they are: those outside of the pods' pools, and nodes.
-    pub(crate) fn by_certificate(&self, client: &Remote, names: Selector) -> Rule {
+    /// Returns a copy of the rule that recognizes clients by certificate: the certificate's service account must match
+    /// `accounts`.
+    ///
+    /// The copy applies only to clients whose address does not identify a pod: addresses outside the pod IP pools, and
+    /// nodes.
+    pub(crate) fn by_certificate(&self, client: &Remote, accounts: Selector) -> Rule {
         let client = Remote {
             selector: None,
             not_selector: Some(Selector::Is(BACKENDS.into(), POOLS.into())),
             pods_only: false,
             ..client.clone()
         };
-        Rule { certificate: Some(names), remotes: Some(vec![client]), ..self.clone() }.about_tcp()
+        Rule { certificate: Some(accounts), remotes: Some(vec![client]), ..self.clone() }.about_tcp()
     }
 
-    /// What it asks of connections if it is about the answers to them: their ports are the other way round.
+    /// Returns the rule with its server and client ports swapped. This turns a rule that matches reply packets into a
+    /// condition on the original connection.
     pub(crate) fn of_answers(&self) -> Rule {
-        let turned = |Traffic { protocol, server, client }: &Traffic| Traffic {
+        let swapped = |Traffic { protocol, server, client }: &Traffic| Traffic {
             protocol: *protocol,
             server: client.clone(),
             client: server.clone(),
         };
-        let traffic = self.traffic.as_ref().map(|traffic| traffic.iter().map(turned).collect());
+        let traffic = self.traffic.as_ref().map(|traffic| traffic.iter().map(swapped).collect());
         Rule { traffic, ..self.clone() }
     }
 
-    /// The same about TCP only, the one protocol that proxies see calls of.
+    /// Restricts the rule to TCP, the only protocol in which proxies see requests.
     pub(crate) fn about_tcp(mut self) -> Rule {
         let all = Traffic { protocol: TCP, server: PortSet::default(), client: PortSet::default() };
         self.traffic.get_or_insert_with(|| vec![all]).retain(|traffic| traffic.protocol == TCP);
@@ -241,17 +252,17 @@ impl Rule {
     }
 }
 
-/// What a rule does.
+/// The action of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// The connection may be.
+    /// Allow the connection.
     Allow,
-    /// It may not.
+    /// Deny the connection.
     Deny,
-    /// It is told of, and the next rule judges.
+    /// Log the connection and continue with the next rule.
     Log,
-    /// The next tier judges.
+    /// Skip the rest of this tier and continue with the next tier.
     Pass,
 }
 
@@ -266,57 +277,56 @@ impl From<RuleAction> for Action {
     }
 }
 
-/// Connections of a protocol by their ports.
+/// Matches connections by protocol and ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Traffic {
-    /// The protocol above IP (IANA).
+    /// IP protocol number (IANA).
     pub protocol: u8,
-    /// The server's port. That of ICMP is the message's type, times 256, and its code.
+    /// Server ports. For ICMP, the "port" is `type * 256 + code`.
     pub server: PortSet,
-    /// The client's port.
+    /// Client ports.
     pub client: PortSet,
 }
 
-/// Ports of an end.
+/// Matches the port at one end of a connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortSet {
-    /// One of these; None is any.
+    /// The port must match one of these. `None` matches any port.
     pub any_of: Option<Vec<Ports>>,
-    /// None of these.
+    /// The port must not match any of these.
     pub none_of: Vec<Ports>,
 }
 
-/// Which ports.
+/// A port range or a named port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ports {
-    /// From one to another, both meant.
+    /// An inclusive range of port numbers.
     Range(u16, u16),
-    /// That which the end calls so.
+    /// A port name, resolved through the named ports of the endpoint at that end of the connection.
     Named(String),
 }
 
 impl Ports {
-    /// Every port.
     pub const ALL: Ports = Ports::Range(0, u16::MAX);
 }
 
-/// What an end has to be. The default is everybody.
+/// Match conditions for one end of a connection. All conditions must hold. The default matches any address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Remote {
-    /// Something with these labels has its address.
+    /// The address must belong to an endpoint or network set that this selector matches.
     pub selector: Option<Selector>,
-    /// Nothing with these labels has it.
+    /// The address must not belong to any endpoint or network set that this selector matches.
     pub not_selector: Option<Selector>,
-    /// Its address is in one of these ranges; None is anywhere.
+    /// The address must be in one of these CIDRs. `None` matches any address.
     pub nets: Option<Vec<Cidr>>,
-    /// Its address is in none of these.
+    /// The address must not be in any of these CIDRs.
     pub not_nets: Vec<Cidr>,
-    /// Only pods have labels and names of ports for it: network sets and host endpoints are passed over.
+    /// If true, selectors and named ports match only pods, and ignore network sets and host endpoints.
     pub pods_only: bool,
 }
 
 impl Remote {
-    /// The addresses that its ranges leave.
+    /// Returns the addresses in `nets` minus those in `not_nets`. Selectors are ignored.
     pub(crate) fn ranges(&self) -> AddressRanges {
         let all = self.nets.as_ref().map(|nets| AddressRanges::of(nets.iter().copied()));
         let all = all.unwrap_or_else(AddressRanges::everything);
@@ -324,36 +334,34 @@ impl Remote {
     }
 }
 
-/// An endpoint as policies see it.
+/// A pod or a host endpoint (a node's network interface, as in Calico), with the attributes that policies can match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Its namespace; None for a host endpoint.
+    /// `None` for a host endpoint.
     pub namespace: Option<Name>,
-    /// Its name in there.
     pub name: Name,
-    /// Its labels.
     pub labels: Arc<Labels>,
-    /// Its service account.
+    /// The pod's service account.
     pub account: Option<Name>,
-    /// Its addresses: of a pod one a family at most.
+    /// A pod has at most one address per family.
     pub addresses: Vec<IpAddr>,
-    /// Names of its ports.
+    /// The named ports that the endpoint declares.
     pub ports: Arc<[NamedPort]>,
-    /// Whether it is to be judged here.
+    /// True if the endpoint is on this node.
     pub local: bool,
-    /// The profiles of a host endpoint, in the order in which they are judged; None for a pod.
+    /// A host endpoint's Calico profiles, in evaluation order. `None` for a pod.
     pub profiles: Option<Vec<Name>>,
-    /// Whether its proxy asks this agent about what it receives, or that of its node.
+    /// True if the pod has a proxy that checks incoming requests with the agent on the pod's node.
     pub has_proxy: bool,
 }
 
 impl Endpoint {
-    /// Whether it is a host endpoint.
+    /// Returns true for a host endpoint and false for a pod.
     pub fn is_host(&self) -> bool {
         self.profiles.is_some()
     }
 
-    /// Its name, behind its namespace and a slash if it lives in one.
+    /// Returns `namespace/name`, or only the name if the endpoint has no namespace.
     pub(crate) fn full_name(&self) -> String {
         match &self.namespace {
             Some(namespace) => format!("{namespace}/{}", self.name),
@@ -362,13 +370,11 @@ impl Endpoint {
     }
 }
 
-/// A name for a port.
+/// A port that an endpoint declares under a name, such as a container port named `http`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamedPort {
-    /// The name.
     pub name: String,
-    /// The protocol above IP (IANA).
+    /// IP protocol number (IANA).
     pub protocol: u8,
-    /// The port.
     pub port: u16,
 }

@@ -1,5 +1,7 @@
-//! From the policies about an endpoint to its identity in a direction: which ports they tell apart, and who may be at the
-//! other end of each.
+//! Computes an endpoint's identity for one direction from the policies that select the endpoint.
+//!
+//! The port space is split wherever the port range of a rule begins or ends. Each piece becomes a port class, with a
+//! peer set made of the rules that cover those ports.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,154 +9,154 @@ use std::sync::Arc;
 
 use tartan_model::Family;
 
-use crate::definition::{Definition, RemotePart, TierPart};
+use crate::definition::{PeerDefinition, PeerSetDefinition, TierDefinition};
 use crate::form::{Direction, End, NamedPort, Policy, Remote, Rule, Stage, Tier};
-use crate::ports::{PortNames, PortsOfOthers, of_others, of_own};
+use crate::ports::{PeerPorts, PortNames, resolve_own_ports, resolve_peer_ports};
 use crate::ranges::cut;
 
-/// Every port.
-const ALL: (u16, u16) = (0, u16::MAX);
+const ALL_PORTS: (u16, u16) = (0, u16::MAX);
 
-/// Ports of clients, first and last, and the other ends there.
-type ByClient = Vec<((u16, u16), Definition)>;
+/// Inclusive ranges of client ports, each with the definition of its peer set.
+type ClientPortClasses = Vec<((u16, u16), PeerSetDefinition)>;
 
-/// Ports of a protocol, and the other ends there.
+/// A port class that holds the full definition of its peer set instead of an ID.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct ClassPart {
+pub(crate) struct PortClassDefinition {
     pub(crate) protocol: u8,
     pub(crate) first: u16,
     pub(crate) last: u16,
-    /// The client's ports, first and last.
+    /// Inclusive range of client ports.
     pub(crate) clients: (u16, u16),
-    pub(crate) remotes: Definition,
+    pub(crate) peer_set: PeerSetDefinition,
 }
 
-/// What policies say of an endpoint in a direction.
+/// The compiled policies of an endpoint in one direction, before IDs are assigned to the identity and its peer sets.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct IdentityPart {
-    /// Ports where it differs from elsewhere; no two share a server's port and a client's.
-    pub(crate) classes: Vec<ClassPart>,
-    /// Everywhere else.
-    pub(crate) otherwise: Definition,
-    /// There was too much to be told apart, and everything is denied.
-    pub(crate) too_much: bool,
+pub(crate) struct IdentityDefinition {
+    /// Port ranges whose peer set differs from the default one. No pair of server port and client port is in more than
+    /// one class.
+    pub(crate) classes: Vec<PortClassDefinition>,
+    /// The peer set for connections that match no port class.
+    pub(crate) otherwise: PeerSetDefinition,
+    /// True if the rules exceed [`MAX_PEERS`], in which case all traffic is denied.
+    pub(crate) exceeds_limit: bool,
 }
 
-/// How many remotes an identity may have, those of each class of ports counted: a short policy with nested ranges of ports
-/// could otherwise stand for billions.
-pub(crate) const MOST_REMOTES: usize = 200_000;
+/// Maximum number of peer conditions in an identity, summed over all of its port classes. Without a limit, a short
+/// policy with nested port ranges could expand to billions.
+pub(crate) const MAX_PEERS: usize = 200_000;
 
-/// Whose identity is asked for.
+/// The properties of an endpoint, other than its policies, that are needed to compute its identity.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Whose<'a> {
-    /// In which direction.
+pub(crate) struct IdentityContext<'a> {
     pub(crate) direction: Direction,
-    /// Where it is judged.
     pub(crate) stage: Stage,
-    /// The names that it has for its own ports.
+    /// The endpoint's named ports.
     pub(crate) ports: &'a [NamedPort],
-    /// It is on another node, so that only what comes from here is judged here.
+    /// The endpoint is on another node, so this node evaluates only its traffic with local pods.
     pub(crate) is_remote: bool,
-    /// Its proxy asks about calls, and refuses those that are not allowed.
-    pub(crate) is_asked: bool,
+    /// The endpoint has a proxy that checks each request and rejects those that are not allowed.
+    pub(crate) is_proxied: bool,
 }
 
-/// What of a rule holds for an endpoint, as far as its conditions on the endpoint itself go.
+/// The result of checking a rule's condition on the selected endpoint itself ([`Rule::own`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Own {
-    /// For which of its connections it holds.
+pub(crate) struct OwnMatch {
+    /// The endpoint's connections for which the condition holds.
     pub(crate) applies: Applies,
-    /// The endpoint has the labels itself, not only by a network set that it is in. Else its names for ports do not count.
+    /// True if the endpoint's own labels match the condition's selector. If only a network set with the endpoint's
+    /// address matches, the rule cannot use the endpoint's named ports.
     pub(crate) has_labels: bool,
 }
 
-/// For which connections of an endpoint a rule holds, as far as its own address goes.
+/// The connections of an endpoint to which a rule applies, based on the endpoint's own addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Applies {
-    /// For none.
     Never,
-    /// For those of a family.
+    /// Only connections of this address family.
     To(Family),
-    /// For all.
     Always,
 }
 
-/// A rule at some ports.
-struct Place<'a> {
+/// A rule narrowed to one port range of the peer. A rule with several such ranges has several instances.
+struct RuleInstance<'a> {
     rule: &'a Rule,
-    /// The tier of its policy, counted.
+    /// Index of the policy's tier in `IdentityBuilder::tiers`.
     tier: usize,
     family: Option<Family>,
-    /// What other ends have to call the port, and what not.
+    /// Named port that the peer must declare.
     name: Option<NamedPort>,
+    /// Named ports that the peer must not declare.
     not_names: BTreeSet<NamedPort>,
 }
 
-/// Ports that a rule is about.
-struct Span {
+/// The inclusive ranges of server and client ports that a rule instance covers.
+struct PortSpan {
     server: (u16, u16),
     client: (u16, u16),
-    /// Its place among all.
-    place: usize,
+    /// Index into `IdentityBuilder::instances`.
+    instance: usize,
 }
 
-/// All rules, and how many remotes they may still stand for.
-struct Rules<'a> {
-    whose: Whose<'a>,
+/// Working state for computing one identity.
+struct IdentityBuilder<'a> {
+    context: IdentityContext<'a>,
     tiers: Vec<&'a Tier>,
-    places: Vec<Place<'a>>,
-    left: Cell<usize>,
+    instances: Vec<RuleInstance<'a>>,
+    /// How much of [`MAX_PEERS`] is still unused.
+    budget: Cell<usize>,
 }
 
-/// The identity of an endpoint that these policies are about; they are in the order in which they are judged. `own` tells
-/// what of a rule holds for it.
+/// Computes an endpoint's identity from the policies that select it, which must be in evaluation order.
+///
+/// `own` checks a rule's condition on the endpoint itself. `peer_names` resolves the named ports of peers.
 pub(crate) fn identity(
-    whose: Whose<'_>,
+    context: IdentityContext<'_>,
     policies: &[&Policy],
-    own: &dyn Fn(&Rule) -> Own,
-    others: &impl PortNames,
-) -> IdentityPart {
+    own: &dyn Fn(&Rule) -> OwnMatch,
+    peer_names: &impl PortNames,
+) -> IdentityDefinition {
     let mut tiers: Vec<&Tier> = policies.iter().map(|policy| &policy.tier).collect();
     tiers.dedup();
-    let mut rules = Rules { whose, tiers, places: Vec::new(), left: Cell::new(MOST_REMOTES) };
-    let (mut spans, mut everywhere) = (BTreeMap::<u8, Vec<Span>>::new(), BTreeSet::new());
+    let mut builder = IdentityBuilder { context, tiers, instances: Vec::new(), budget: Cell::new(MAX_PEERS) };
+    let (mut spans, mut everywhere) = (BTreeMap::<u8, Vec<PortSpan>>::new(), BTreeSet::new());
     for policy in policies {
-        let tier = rules.tiers.iter().position(|tier| **tier == policy.tier).unwrap_or_default();
-        let of_policy = policy.rules(whose.direction).into_iter().flatten();
-        for rule in of_policy.filter(|rule| rule.counts(whose.is_asked)) {
-            let Own { applies, has_labels } = own(rule);
-            let family = match applies.within(rule.family) {
+        let tier = builder.tiers.iter().position(|tier| **tier == policy.tier).unwrap_or_default();
+        let of_policy = policy.rules(context.direction).into_iter().flatten();
+        for rule in of_policy.filter(|rule| rule.applies_to_connection(context.is_proxied)) {
+            let OwnMatch { applies, has_labels } = own(rule);
+            let family = match applies.restrict_to(rule.family) {
                 Applies::Never => continue,
                 Applies::To(family) => Some(family),
                 Applies::Always => None,
             };
-            let place = Place { rule, tier, family, name: None, not_names: BTreeSet::new() };
+            let instance = RuleInstance { rule, tier, family, name: None, not_names: BTreeSet::new() };
             if rule.traffic.is_some() {
-                let own_names = if has_labels { whose.ports } else { &[] };
-                if rules.name_ports(&place, own_names, others, &mut spans).is_none() {
-                    return nobody(whose);
+                let own_names = if has_labels { context.ports } else { &[] };
+                if builder.add_port_spans(&instance, own_names, peer_names, &mut spans).is_none() {
+                    return deny_all(context);
                 }
                 continue;
             }
             if let Some(protocol) = rule.not_protocol {
                 spans.entry(protocol).or_default();
             }
-            everywhere.insert(rules.places.len());
-            rules.places.push(place);
+            everywhere.insert(builder.instances.len());
+            builder.instances.push(instance);
         }
     }
-    rules.tell_apart(&spans, &everywhere).unwrap_or_else(|| nobody(whose))
+    builder.build(&spans, &everywhere).unwrap_or_else(|| deny_all(context))
 }
 
-/// An identity that denies everything.
-fn nobody(whose: Whose<'_>) -> IdentityPart {
-    let otherwise = whose.define(vec![TierPart::new(End::Deny)]);
-    IdentityPart { classes: Vec::new(), otherwise, too_much: true }
+/// Returns the identity that is used when the rules exceed [`MAX_PEERS`]. It denies all traffic.
+fn deny_all(context: IdentityContext<'_>) -> IdentityDefinition {
+    let otherwise = context.define(vec![TierDefinition::new(End::Deny)]);
+    IdentityDefinition { classes: Vec::new(), otherwise, exceeds_limit: true }
 }
 
 impl Applies {
-    /// The same for a rule about one family.
-    fn within(self, family: Option<Family>) -> Applies {
+    /// Restricts `self` to a rule's address family, if the rule has one.
+    fn restrict_to(self, family: Option<Family>) -> Applies {
         match (self, family) {
             (Applies::Always, Some(family)) => Applies::To(family),
             (Applies::To(one), Some(other)) if one != other => Applies::Never,
@@ -163,28 +165,29 @@ impl Applies {
     }
 }
 
-impl Whose<'_> {
-    /// Whether connections go on to later stages if nothing is said of them.
-    fn is_early(&self) -> bool {
+impl IdentityContext<'_> {
+    /// Returns true for the pre-DNAT and untracked stages, where a connection that matches no rule continues to later
+    /// stages.
+    fn is_early_stage(&self) -> bool {
         matches!(self.stage, Stage::BeforeDnat | Stage::Untracked)
     }
 
-    fn define(&self, tiers: Vec<TierPart>) -> Definition {
-        Definition::new(self.direction, self.is_early(), self.is_remote, tiers)
+    fn define(&self, tiers: Vec<TierDefinition>) -> PeerSetDefinition {
+        PeerSetDefinition::new(self.direction, self.is_early_stage(), self.is_remote, tiers)
     }
 }
 
-impl<'a> Rules<'a> {
-    /// Notes the ports that a rule names, by protocol; None if there are too many.
-    fn name_ports(
+impl<'a> IdentityBuilder<'a> {
+    /// Adds the port ranges of a rule to `spans`, by protocol. Returns `None` if the size limit is exceeded.
+    fn add_port_spans(
         &mut self,
-        rule: &Place<'a>,
+        rule: &RuleInstance<'a>,
         own_names: &[NamedPort],
-        others: &impl PortNames,
-        spans: &mut BTreeMap<u8, Vec<Span>>,
+        peer_names: &impl PortNames,
+        spans: &mut BTreeMap<u8, Vec<PortSpan>>,
     ) -> Option<()> {
-        let direction = self.whose.direction;
-        let Place { rule, tier, family, .. } = *rule;
+        let direction = self.context.direction;
+        let RuleInstance { rule, tier, family, .. } = *rule;
         for traffic in rule.traffic.iter().flatten() {
             let protocol = traffic.protocol;
             if rule.not_protocol == Some(protocol) {
@@ -194,48 +197,57 @@ impl<'a> Rules<'a> {
                 Direction::Ingress => (&traffic.server, &traffic.client),
                 Direction::Egress => (&traffic.client, &traffic.server),
             };
-            let (own, other) = (of_own(own, protocol, own_names), of_others(other, protocol, others));
-            // Lists of both ends stand for their product.
+            let (own, other) = (
+                resolve_own_ports(own, protocol, own_names),
+                resolve_peer_ports(other, protocol, peer_names),
+            );
+            // Each own port range is combined with each peer port range, so charge the product against the limit.
             let more = own.len().saturating_sub(1).saturating_mul(other.len().saturating_sub(1));
-            self.left.set(self.left.get().checked_sub(more)?);
+            self.budget.set(self.budget.get().checked_sub(more)?);
             let of_protocol = spans.entry(protocol).or_default();
-            for PortsOfOthers { range, name, not_names } in other {
-                let place = self.places.len();
-                self.places.push(Place { rule, tier, family, name, not_names });
+            for PeerPorts { range, name, not_names } in other {
+                let instance = self.instances.len();
+                self.instances.push(RuleInstance { rule, tier, family, name, not_names });
                 of_protocol.extend(own.iter().map(|own| match direction {
-                    Direction::Ingress => Span { server: *own, client: range, place },
-                    Direction::Egress => Span { server: range, client: *own, place },
+                    Direction::Ingress => PortSpan { server: *own, client: range, instance },
+                    Direction::Egress => PortSpan { server: range, client: *own, instance },
                 }));
             }
         }
         Some(())
     }
 
-    /// The classes of ports where other rules hold than elsewhere; None if that stands for too much.
-    fn tell_apart(
+    /// Builds the identity, keeping only the port classes whose peer set differs from the default one. `everywhere`
+    /// holds the rule instances without a port condition. Returns `None` if the size limit is exceeded.
+    fn build(
         &self,
-        spans: &BTreeMap<u8, Vec<Span>>,
+        spans: &BTreeMap<u8, Vec<PortSpan>>,
         everywhere: &BTreeSet<usize>,
-    ) -> Option<IdentityPart> {
+    ) -> Option<IdentityDefinition> {
         let otherwise = self.define(everywhere)?;
         let mut classes = Vec::new();
         for (protocol, spans) in spans {
-            let is_about = |at: &&usize| {
-                self.places.get(**at).is_some_and(|place| place.rule.not_protocol != Some(*protocol))
+            let matches_protocol = |at: &&usize| {
+                self.instances.get(**at).is_some_and(|instance| instance.rule.not_protocol != Some(*protocol))
             };
-            let everywhere = everywhere.iter().filter(is_about).copied().collect();
+            let everywhere = everywhere.iter().filter(matches_protocol).copied().collect();
             let of_protocol = self.classes(*protocol, spans, &everywhere)?;
-            classes.extend(of_protocol.into_iter().filter(|class| class.remotes != otherwise));
+            classes.extend(of_protocol.into_iter().filter(|class| class.peer_set != otherwise));
         }
-        Some(IdentityPart { classes, otherwise, too_much: false })
+        Some(IdentityDefinition { classes, otherwise, exceeds_limit: false })
     }
 
-    /// All ports of a protocol, cut where rules begin and end.
-    fn classes(&self, protocol: u8, spans: &[Span], everywhere: &BTreeSet<usize>) -> Option<Vec<ClassPart>> {
-        let mut cuts: Vec<(u16, u16, ByClient)> = Vec::new();
+    /// Splits all ports of a protocol into port classes, at the boundaries of the rules' port ranges.
+    fn classes(
+        &self,
+        protocol: u8,
+        spans: &[PortSpan],
+        everywhere: &BTreeSet<usize>,
+    ) -> Option<Vec<PortClassDefinition>> {
+        let mut cuts: Vec<(u16, u16, ClientPortClasses)> = Vec::new();
         let servers = spans.iter().enumerate().map(|(at, span)| (span.server.0, span.server.1, at));
-        cut(servers.chain([whole(spans.len())]), u16::MAX, |first, last, active| {
-            let active: Vec<&Span> = active.iter().filter_map(|at| spans.get(*at)).collect();
+        cut(servers.chain([all_ports_range(spans.len())]), u16::MAX, |first, last, active| {
+            let active: Vec<&PortSpan> = active.iter().filter_map(|at| spans.get(*at)).collect();
             let by_client = self.by_client(&active, everywhere)?;
             match cuts.last_mut() {
                 Some((_, end, same)) if *same == by_client => *end = last,
@@ -245,66 +257,72 @@ impl<'a> Rules<'a> {
         })?;
         let mut classes = Vec::new();
         for (first, last, by_client) in cuts {
-            let class = |(clients, remotes)| ClassPart { protocol, first, last, clients, remotes };
+            let class =
+                |(clients, peer_set)| PortClassDefinition { protocol, first, last, clients, peer_set };
             classes.extend(by_client.into_iter().map(class));
         }
         Some(classes)
     }
 
-    /// The ports of clients, cut in the same way, at ports of the server that these spans are about.
-    fn by_client(&self, spans: &[&Span], everywhere: &BTreeSet<usize>) -> Option<ByClient> {
-        let with = |places: &mut dyn Iterator<Item = usize>| {
+    /// Splits the client ports at the boundaries of `spans`, which all cover the same range of server ports.
+    fn by_client(&self, spans: &[&PortSpan], everywhere: &BTreeSet<usize>) -> Option<ClientPortClasses> {
+        let with = |instances: &mut dyn Iterator<Item = usize>| {
             let mut active = everywhere.clone();
-            active.extend(places);
+            active.extend(instances);
             self.define(&active)
         };
-        if spans.iter().all(|span| span.client == ALL) {
-            return Some(vec![(ALL, with(&mut spans.iter().map(|span| span.place))?)]);
+        if spans.iter().all(|span| span.client == ALL_PORTS) {
+            return Some(vec![(ALL_PORTS, with(&mut spans.iter().map(|span| span.instance))?)]);
         }
-        let mut cuts = ByClient::new();
+        let mut cuts = ClientPortClasses::new();
         let clients = spans.iter().enumerate().map(|(at, span)| (span.client.0, span.client.1, at));
-        cut(clients.chain([whole(spans.len())]), u16::MAX, |first, last, active| {
+        cut(clients.chain([all_ports_range(spans.len())]), u16::MAX, |first, last, active| {
             let found = active.iter().filter_map(|at| spans.get(*at));
-            let remotes = with(&mut found.map(|span| span.place))?;
+            let peer_set = with(&mut found.map(|span| span.instance))?;
             match cuts.last_mut() {
-                Some(((_, end), same)) if *same == remotes => *end = last,
-                _ => cuts.push(((first, last), remotes)),
+                Some(((_, end), same)) if *same == peer_set => *end = last,
+                _ => cuts.push(((first, last), peer_set)),
             }
             Some(())
         })?;
         Some(cuts)
     }
 
-    /// What these rules say of other ends; None if all of them together have too many remotes.
-    fn define(&self, active: &BTreeSet<usize>) -> Option<Definition> {
-        let places = || active.iter().filter_map(|at| self.places.get(*at));
-        // Everybody counts as one.
-        let size = |place: &Place<'_>| place.rule.remotes.as_ref().map_or(1, |remotes| remotes.len().max(1));
-        self.left.set(self.left.get().checked_sub(1 + places().map(size).sum::<usize>())?);
-        let end = |tier: &&Tier| if self.whose.is_early() { End::Pass } else { tier.end };
-        let mut tiers: Vec<TierPart> = self.tiers.iter().map(|tier| TierPart::new(end(tier))).collect();
-        for place in places() {
-            if let Some(tier) = tiers.get_mut(place.tier) {
-                tier.add(place.rule.action, place.remotes());
+    /// Builds the peer set definition for the rule instances in `active`. Returns `None` if the size limit is exceeded.
+    fn define(&self, active: &BTreeSet<usize>) -> Option<PeerSetDefinition> {
+        let instances = || active.iter().filter_map(|at| self.instances.get(*at));
+        // A rule that matches any peer counts as one peer condition.
+        let size = |instance: &RuleInstance<'_>| {
+            instance.rule.remotes.as_ref().map_or(1, |remotes| remotes.len().max(1))
+        };
+        self.budget.set(self.budget.get().checked_sub(1 + instances().map(size).sum::<usize>())?);
+        let end = |tier: &&Tier| if self.context.is_early_stage() { End::Pass } else { tier.end };
+        let mut tiers: Vec<TierDefinition> =
+            self.tiers.iter().map(|tier| TierDefinition::new(end(tier))).collect();
+        for instance in instances() {
+            if let Some(tier) = tiers.get_mut(instance.tier) {
+                tier.add(instance.rule.action, instance.peers());
             }
         }
-        Some(self.whose.define(tiers))
+        Some(self.context.define(tiers))
     }
 }
 
-impl Place<'_> {
-    /// The other ends that its rule is about; None is everybody.
-    fn remotes(&self) -> Option<BTreeSet<Arc<RemotePart>>> {
-        let everybody = [Remote::default()];
-        let remotes = self.rule.remotes.as_deref().unwrap_or(&everybody);
-        let part = |remote| RemotePart::new(remote, self.family, self.name.clone(), self.not_names.clone());
-        let parts: Vec<RemotePart> = remotes.iter().filter_map(part).collect();
-        let is_all = parts.iter().any(RemotePart::is_everybody);
-        (!is_all).then(|| parts.into_iter().map(Arc::new).collect())
+impl RuleInstance<'_> {
+    /// Returns the rule's peer conditions, or `None` if the rule matches any peer.
+    fn peers(&self) -> Option<BTreeSet<Arc<PeerDefinition>>> {
+        let any_peer = [Remote::default()];
+        let remotes = self.rule.remotes.as_deref().unwrap_or(&any_peer);
+        let define_peer =
+            |remote| PeerDefinition::new(remote, self.family, self.name.clone(), self.not_names.clone());
+        let peers: Vec<PeerDefinition> = remotes.iter().filter_map(define_peer).collect();
+        let is_all = peers.iter().any(PeerDefinition::matches_any_peer);
+        (!is_all).then(|| peers.into_iter().map(Arc::new).collect())
     }
 }
 
-/// Has a cut begin at the first port and end at the last, as something that is no span.
-fn whole(at: usize) -> (u16, u16, usize) {
-    (ALL.0, ALL.1, at)
+/// Returns a dummy range over all ports, so that the split covers the whole port space. `at` must not be the index of a
+/// real span.
+fn all_ports_range(at: usize) -> (u16, u16, usize) {
+    (ALL_PORTS.0, ALL_PORTS.1, at)
 }

@@ -1,8 +1,8 @@
-//! Which endpoints selectors pick, kept up to date from both sides.
+//! A two-way index between label selectors and the endpoints that they match, updated as either side changes.
 //!
-//! Endpoints with the same labels, as the pods of a Deployment have them, are one group, and selectors pick groups. A selector is
-//! looked at only for groups that have one of the labels it cannot do without, of these the rarest: among 10,000 selectors that share
-//! a common label one endpoint meets only those that it also fits otherwise.
+//! Endpoints with identical labels, such as the pods of a Deployment, form one group, and selectors are matched against
+//! groups. Each selector is indexed under the rarest label that it requires, and is tested only against groups with
+//! that label. So even if 10,000 selectors share one common label, a new endpoint is tested against only a few of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::RandomState;
@@ -11,77 +11,77 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::Selector;
-use crate::labels::{EndpointLabels, posted};
+use crate::labels::{EndpointLabels, indexed_name};
 use crate::slab::Slab;
 
-/// An endpoint's place.
+/// Index of an endpoint or network set in its slab.
 pub(crate) type Slot = u32;
-/// A selector's place.
+/// ID of a selector within one [`Index`].
 pub(crate) type SelectorId = u32;
 
-/// A label, and its value if that matters.
-type Need = (String, Option<String>);
+/// A label name with a value, or with `None` for any value.
+type LabelTerm = (String, Option<String>);
 type LabelId = u32;
 type GroupId = u32;
-/// By texts that others write, whom the hash must not serve to make them collide.
-type Texts<T> = HashMap<String, T, RandomState>;
+/// A map with user-controlled string keys. It uses the standard library's keyed hasher to resist hash flooding.
+type StringMap<T> = HashMap<String, T, RandomState>;
 
-/// Selectors in use, and what they pick.
+/// The selectors in use, and the endpoints that each one matches.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Index {
     ids: BTreeMap<Selector, SelectorId>,
-    selectors: Slab<Entry>,
-    /// Selectors that can do without any label.
-    anywhere: BTreeSet<SelectorId>,
-    by_label: Texts<Named>,
-    /// Each label that somebody has or needs.
-    labels: Slab<Need>,
+    selectors: Slab<SelectorEntry>,
+    /// Selectors that require no particular label, and therefore must be tested against every group.
+    always_tested: BTreeSet<SelectorId>,
+    by_label: StringMap<LabelPostings>,
+    /// Every label that an endpoint has or a selector requires.
+    labels: Slab<LabelTerm>,
     groups: Slab<Group>,
     /// Finds a group by its labels.
     group_by_labels: HashMap<Arc<[LabelId]>, GroupId>,
-    /// The group of each endpoint.
+    /// The group of each endpoint, by slot.
     endpoints: Slab<GroupId>,
 }
 
-/// A label by its name.
+/// The posting lists for one label name: one for any value, and one for each specific value.
 #[derive(Debug, Clone, Default)]
-struct Named {
+struct LabelPostings {
     any: Posting,
-    by_value: Texts<Posting>,
+    by_value: StringMap<Posting>,
 }
 
-/// A label, with a value or with any.
+/// A posting list of the inverted index: the groups and selectors associated with one label.
 #[derive(Debug, Clone, Default)]
 struct Posting {
     id: Option<LabelId>,
-    /// Who has it.
+    /// The groups that have the label.
     groups: BTreeSet<GroupId>,
-    /// Selectors that cannot do without it, or without another of some.
+    /// The selectors that require the label, possibly as one of several alternatives.
     selectors: BTreeSet<SelectorId>,
 }
 
 #[derive(Debug, Clone)]
-struct Entry {
+struct SelectorEntry {
     selector: Selector,
     users: usize,
-    needs: Option<Vec<Need>>,
-    picked: BTreeSet<GroupId>,
+    required: Option<Vec<LabelTerm>>,
+    matched: BTreeSet<GroupId>,
 }
 
-/// Endpoints with the same labels. Either all are pods or none is: host endpoints have no namespace, and network sets have an
-/// index of their own.
+/// Endpoints with identical labels. A group never mixes pods with anything else: host endpoints have no namespace, and
+/// network sets are kept in a separate index.
 #[derive(Debug, Clone)]
 struct Group {
-    /// Each with its value.
+    /// IDs of the group's name-value pairs.
     labels: Arc<[LabelId]>,
-    /// In order.
-    picked_by: Vec<SelectorId>,
-    /// In order, at least one.
+    /// Sorted IDs of the selectors that match the group.
+    matched_by: Vec<SelectorId>,
+    /// The group's endpoints, sorted. Never empty.
     slots: Vec<Slot>,
 }
 
 impl Index {
-    /// Uses a selector once more; `labels` tells those of an endpoint.
+    /// Takes a reference to a selector, indexing it if it is new. `labels` returns the labels of an endpoint.
     pub(crate) fn acquire<'a>(
         &mut self,
         selector: &Selector,
@@ -96,30 +96,32 @@ impl Index {
         }
         let id = self.selectors.reserve();
         self.ids.insert(selector.clone(), id);
-        let needs = needs(selector, &|need| self.posting(need).map_or(0, |posting| posting.selectors.len()));
-        self.register(id, needs.as_deref());
-        let fits = |group: &GroupId| {
+        let required = required_labels(selector, &|term| {
+            self.posting(term).map_or(0, |posting| posting.selectors.len())
+        });
+        self.register(id, required.as_deref());
+        let matches = |group: &GroupId| {
             let slot = self.groups.get(*group).and_then(|group| group.slots.first());
             slot.and_then(|slot| labels(*slot)).is_some_and(|labels| labels.fit(selector))
         };
-        let picked: BTreeSet<GroupId> = self.candidates(selector).into_iter().filter(fits).collect();
-        for group in &picked {
+        let matched: BTreeSet<GroupId> = self.candidates(selector).into_iter().filter(matches).collect();
+        for group in &matched {
             if let Some(group) = self.groups.get_mut(*group)
-                && let Err(at) = group.picked_by.binary_search(&id)
+                && let Err(at) = group.matched_by.binary_search(&id)
             {
-                group.picked_by.insert(at, id);
+                group.matched_by.insert(at, id);
             }
         }
-        self.selectors.put(id, Entry { selector: selector.clone(), users: 1, needs, picked });
+        self.selectors.put(id, SelectorEntry { selector: selector.clone(), users: 1, required, matched });
         id
     }
 
-    /// The place of a selector in use.
+    /// Returns the ID of a selector, if it is in the index.
     pub(crate) fn find(&self, selector: &Selector) -> Option<SelectorId> {
         self.ids.get(selector).copied()
     }
 
-    /// Uses a selector once less.
+    /// Drops a reference to a selector, and removes the selector when the last reference is gone.
     pub(crate) fn release(&mut self, id: SelectorId) {
         let Some(entry) = self.selectors.get_mut(id) else { return };
         entry.users -= 1;
@@ -128,18 +130,19 @@ impl Index {
         }
         let Some(entry) = self.selectors.release(id) else { return };
         self.ids.remove(&entry.selector);
-        for group in entry.picked {
+        for group in entry.matched {
             if let Some(group) = self.groups.get_mut(group) {
-                group.picked_by.retain(|other| *other != id);
+                group.matched_by.retain(|other| *other != id);
             }
         }
-        for need in entry.needs.into_iter().flatten() {
-            self.change(&need, |posting| posting.selectors.remove(&id));
+        for term in entry.required.into_iter().flatten() {
+            self.update_posting(&term, |posting| posting.selectors.remove(&id));
         }
-        self.anywhere.remove(&id);
+        self.always_tested.remove(&id);
     }
 
-    /// Looks at an endpoint anew, or forgets it; gives the selectors that pick it now and did not before, or the other way.
+    /// Sets an endpoint's labels, or removes the endpoint if `labels` is `None`. Returns the selectors that started or
+    /// stopped matching it.
     pub(crate) fn look(&mut self, slot: Slot, labels: Option<EndpointLabels<'_>>) -> Vec<SelectorId> {
         let before = self.endpoints.take(slot);
         let now = labels.map(|labels| self.join(slot, &labels));
@@ -148,7 +151,7 @@ impl Index {
         }
         let picking = |group: Option<GroupId>| -> BTreeSet<SelectorId> {
             let group = group.and_then(|group| self.groups.get(group));
-            group.into_iter().flat_map(|group| &group.picked_by).copied().collect()
+            group.into_iter().flat_map(|group| &group.matched_by).copied().collect()
         };
         let changed = picking(before).symmetric_difference(&picking(now)).copied().collect();
         if let Some(group) = before {
@@ -157,7 +160,7 @@ impl Index {
         changed
     }
 
-    /// Puts an endpoint into the group of those with these labels.
+    /// Adds an endpoint to the group with these labels.
     fn join(&mut self, slot: Slot, labels: &EndpointLabels<'_>) -> GroupId {
         let id = self.group_of(labels);
         if let Some(group) = self.groups.get_mut(id)
@@ -169,37 +172,37 @@ impl Index {
         id
     }
 
-    /// The group of the endpoints with these labels, made if there is none.
+    /// Returns the group with these labels, creating it if needed.
     fn group_of(&mut self, labels: &EndpointLabels<'_>) -> GroupId {
         let mut ids: Vec<LabelId> = Vec::new();
-        labels.each(|name, value| {
+        labels.for_each(|name, value| {
             ids.extend(posting_of(&mut self.by_label, &mut self.labels, name, Some(value)).id);
         });
         if let Some(id) = self.group_by_labels.get(ids.as_slice()) {
             return *id;
         }
         let id = self.groups.reserve();
-        let mut asked: Vec<SelectorId> = self.anywhere.iter().copied().collect();
-        labels.each(|name, value| {
+        let mut candidates: Vec<SelectorId> = self.always_tested.iter().copied().collect();
+        labels.for_each(|name, value| {
             for value in [Some(value), None] {
                 let posting = posting_of(&mut self.by_label, &mut self.labels, name, value);
                 posting.groups.insert(id);
-                asked.extend(&posting.selectors);
+                candidates.extend(&posting.selectors);
             }
         });
-        let picked_by = self.fitting(asked, labels);
-        for selector in &picked_by {
+        let matched_by = self.filter_matching(candidates, labels);
+        for selector in &matched_by {
             if let Some(entry) = self.selectors.get_mut(*selector) {
-                entry.picked.insert(id);
+                entry.matched.insert(id);
             }
         }
         let labels: Arc<[LabelId]> = ids.into();
         self.group_by_labels.insert(labels.clone(), id);
-        self.groups.put(id, Group { labels, picked_by, slots: Vec::new() });
+        self.groups.put(id, Group { labels, matched_by, slots: Vec::new() });
         id
     }
 
-    /// Takes an endpoint out of its group, which goes with the last one.
+    /// Removes an endpoint from its group, and deletes the group if it is then empty.
     fn leave(&mut self, slot: Slot, id: GroupId) {
         let Some(group) = self.groups.get_mut(id) else { return };
         if let Ok(at) = group.slots.binary_search(&slot) {
@@ -210,57 +213,62 @@ impl Index {
         }
         let Some(group) = self.groups.release(id) else { return };
         self.group_by_labels.remove(&group.labels);
-        for selector in group.picked_by {
+        for selector in group.matched_by {
             if let Some(entry) = self.selectors.get_mut(selector) {
-                entry.picked.remove(&id);
+                entry.matched.remove(&id);
             }
         }
         for label in group.labels.iter() {
             let Some((name, value)) = self.labels.get(*label).cloned() else { continue };
-            for need in [(name.clone(), value), (name, None)] {
-                self.change(&need, |posting| posting.groups.remove(&id));
+            for term in [(name.clone(), value), (name, None)] {
+                self.update_posting(&term, |posting| posting.groups.remove(&id));
             }
         }
     }
 
-    /// The selectors that pick something with these labels, in order, whether it is known or not.
+    /// Returns the sorted IDs of the selectors that match these labels. No indexed endpoint needs to have the labels.
     pub(crate) fn picking(&self, labels: &EndpointLabels<'_>) -> Vec<SelectorId> {
-        let mut asked: Vec<SelectorId> = self.anywhere.iter().copied().collect();
-        labels.each(|name, value| {
-            let Some(named) = self.by_label.get(name) else { return };
-            for posting in named.by_value.get(value).into_iter().chain([&named.any]) {
-                asked.extend(&posting.selectors);
+        let mut candidates: Vec<SelectorId> = self.always_tested.iter().copied().collect();
+        labels.for_each(|name, value| {
+            let Some(postings) = self.by_label.get(name) else { return };
+            for posting in postings.by_value.get(value).into_iter().chain([&postings.any]) {
+                candidates.extend(&posting.selectors);
             }
         });
-        self.fitting(asked, labels)
+        self.filter_matching(candidates, labels)
     }
 
-    /// Those of some selectors that pick something with these labels, in order and each once.
-    fn fitting(&self, mut asked: Vec<SelectorId>, labels: &EndpointLabels<'_>) -> Vec<SelectorId> {
-        let fits = |id: &SelectorId| self.selectors.get(*id).is_some_and(|entry| labels.fit(&entry.selector));
-        asked.retain(fits);
-        asked.sort_unstable();
-        asked.dedup();
-        asked
+    /// Returns the candidate selectors that match these labels, sorted and without duplicates.
+    fn filter_matching(
+        &self,
+        mut candidates: Vec<SelectorId>,
+        labels: &EndpointLabels<'_>,
+    ) -> Vec<SelectorId> {
+        let matches =
+            |id: &SelectorId| self.selectors.get(*id).is_some_and(|entry| labels.fit(&entry.selector));
+        candidates.retain(matches);
+        candidates.sort_unstable();
+        candidates.dedup();
+        candidates
     }
 
-    fn posting(&self, (name, value): &Need) -> Option<&Posting> {
-        let named = self.by_label.get(name)?;
+    fn posting(&self, (name, value): &LabelTerm) -> Option<&Posting> {
+        let postings = self.by_label.get(name)?;
         match value {
-            Some(value) => named.by_value.get(value),
-            None => Some(&named.any),
+            Some(value) => postings.by_value.get(value),
+            None => Some(&postings.any),
         }
     }
 
-    /// Changes a posting, which goes if nothing is left of it.
-    fn change(&mut self, (name, value): &Need, change: impl FnOnce(&mut Posting) -> bool) {
-        let Some(named) = self.by_label.get_mut(name) else { return };
+    /// Modifies a posting list, and deletes it if it is then empty.
+    fn update_posting(&mut self, (name, value): &LabelTerm, update: impl FnOnce(&mut Posting) -> bool) {
+        let Some(postings) = self.by_label.get_mut(name) else { return };
         let posting = match value {
-            Some(value) => named.by_value.get_mut(value),
-            None => Some(&mut named.any),
+            Some(value) => postings.by_value.get_mut(value),
+            None => Some(&mut postings.any),
         };
         let Some(posting) = posting else { return };
-        change(posting);
+        update(posting);
         if !posting.groups.is_empty() || !posting.selectors.is_empty() {
             return;
         }
@@ -268,42 +276,42 @@ impl Index {
             self.labels.release(id);
         }
         if let Some(value) = value {
-            named.by_value.remove(value);
+            postings.by_value.remove(value);
         }
-        if named.by_value.is_empty() && named.any.id.is_none() {
+        if postings.by_value.is_empty() && postings.any.id.is_none() {
             self.by_label.remove(name);
         }
     }
 
-    /// The selectors that pick an endpoint, in the order of their places.
-    pub(crate) fn picked_by(&self, slot: Slot) -> impl Iterator<Item = SelectorId> + use<'_> {
+    /// Returns the selectors that match an endpoint, sorted by ID.
+    pub(crate) fn matched_by(&self, slot: Slot) -> impl Iterator<Item = SelectorId> + use<'_> {
         let group = self.endpoints.get(slot).and_then(|group| self.groups.get(*group));
-        group.into_iter().flat_map(|group| group.picked_by.iter().copied())
+        group.into_iter().flat_map(|group| group.matched_by.iter().copied())
     }
 
-    /// The endpoints that a selector picks.
-    pub(crate) fn picked(&self, id: SelectorId) -> impl Iterator<Item = Slot> + use<'_> {
-        let groups = self.selectors.get(id).into_iter().flat_map(|entry| &entry.picked);
+    /// Returns the endpoints that a selector matches.
+    pub(crate) fn matched(&self, id: SelectorId) -> impl Iterator<Item = Slot> + use<'_> {
+        let groups = self.selectors.get(id).into_iter().flat_map(|entry| &entry.matched);
         groups.filter_map(|group| self.groups.get(*group)).flat_map(|group| group.slots.iter().copied())
     }
 
-    fn register(&mut self, id: SelectorId, needs: Option<&[Need]>) {
-        let Some(needs) = needs else {
-            self.anywhere.insert(id);
+    fn register(&mut self, id: SelectorId, required: Option<&[LabelTerm]>) {
+        let Some(required) = required else {
+            self.always_tested.insert(id);
             return;
         };
-        for (name, value) in needs {
+        for (name, value) in required {
             let posting = posting_of(&mut self.by_label, &mut self.labels, name, value.as_deref());
             posting.selectors.insert(id);
         }
     }
 
-    /// The groups that a selector may pick.
+    /// Returns the groups that a selector could match, based on the labels that it requires.
     fn candidates(&self, selector: &Selector) -> BTreeSet<GroupId> {
-        let count = |need: &Need| self.posting(need).map_or(0, |posting| posting.groups.len());
-        match needs(selector, &count) {
-            Some(needs) => {
-                let found = needs.iter().filter_map(|need| self.posting(need));
+        let count = |term: &LabelTerm| self.posting(term).map_or(0, |posting| posting.groups.len());
+        match required_labels(selector, &count) {
+            Some(required) => {
+                let found = required.iter().filter_map(|term| self.posting(term));
                 found.flat_map(|posting| &posting.groups).copied().collect()
             }
             None => self.groups.iter().map(|(group, _)| group).collect(),
@@ -311,17 +319,17 @@ impl Index {
     }
 }
 
-/// The posting of a label, made if there is none; nothing is copied if there is one.
+/// Returns the posting list of a label, creating it if needed. Does not allocate if the list exists.
 fn posting_of<'a>(
-    by_label: &'a mut Texts<Named>,
-    labels: &mut Slab<Need>,
+    by_label: &'a mut StringMap<LabelPostings>,
+    labels: &mut Slab<LabelTerm>,
     name: &str,
     value: Option<&str>,
 ) -> &'a mut Posting {
-    let named = by_label.entry_ref(name).or_default();
+    let postings = by_label.entry_ref(name).or_default();
     let posting = match value {
-        Some(value) => named.by_value.entry_ref(value).or_default(),
-        None => &mut named.any,
+        Some(value) => postings.by_value.entry_ref(value).or_default(),
+        None => &mut postings.any,
     };
     posting.id.get_or_insert_with(|| {
         let id = labels.reserve();
@@ -331,9 +339,10 @@ fn posting_of<'a>(
     posting
 }
 
-/// Labels of which an endpoint has to have one to be picked, the fewest by `count`; None if it may have none.
-fn needs(selector: &Selector, count: &impl Fn(&Need) -> usize) -> Option<Vec<Need>> {
-    let one = |label: &str, value: Option<&String>| Some((posted(label)?.to_owned(), value.cloned()));
+/// Returns labels of which an endpoint must have at least one to match the selector, or `None` if the selector requires
+/// no label. Where there is a choice, returns the labels with the lowest total `count`.
+fn required_labels(selector: &Selector, count: &impl Fn(&LabelTerm) -> usize) -> Option<Vec<LabelTerm>> {
+    let one = |label: &str, value: Option<&String>| Some((indexed_name(label)?.to_owned(), value.cloned()));
     match selector {
         Selector::Has(label)
         | Selector::Contains(label, _)
@@ -342,12 +351,13 @@ fn needs(selector: &Selector, count: &impl Fn(&Need) -> usize) -> Option<Vec<Nee
         Selector::Is(label, value) => Some(vec![one(label, Some(value))?]),
         Selector::In(label, values) => values.iter().map(|value| one(label, Some(value))).collect(),
         Selector::And(parts) => {
-            let all = parts.iter().filter_map(|part| needs(part, count));
-            all.min_by_key(|needs| needs.iter().map(count).sum::<usize>())
+            let all = parts.iter().filter_map(|part| required_labels(part, count));
+            all.min_by_key(|required| required.iter().map(count).sum::<usize>())
         }
         Selector::Or(parts) => {
-            let all: Option<Vec<Vec<Need>>> = parts.iter().map(|part| needs(part, count)).collect();
-            all.map(|needs| needs.concat())
+            let all: Option<Vec<Vec<LabelTerm>>> =
+                parts.iter().map(|part| required_labels(part, count)).collect();
+            all.map(|required| required.concat())
         }
         Selector::Global => Some(Vec::new()),
         Selector::All | Selector::IsNot(..) | Selector::NotIn(..) | Selector::Not(_) => None,
@@ -362,7 +372,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_with_the_same_labels_are_one_group() {
+    fn endpoints_with_identical_labels_share_a_group() {
         let own = ["a", "b"].map(|app| selectable(&[("app".to_owned(), app.to_owned())].into()));
         let labels = |slot: Slot| {
             Some(EndpointLabels {
@@ -381,15 +391,15 @@ mod tests {
         }
         assert_eq!(index.groups.iter().count(), 2);
         let selector = index.acquire(&"app == 'b'".parse().unwrap(), labels);
-        let picked = |index: &Index| index.picked(selector).collect::<Vec<Slot>>();
-        assert_eq!(picked(&index), [0, 3, 6]);
+        let matched = |index: &Index| index.matched(selector).collect::<Vec<Slot>>();
+        assert_eq!(matched(&index), [0, 3, 6]);
         assert_eq!(index.look(3, labels(4)), [selector]);
-        assert_eq!(picked(&index), [0, 6]);
+        assert_eq!(matched(&index), [0, 6]);
         assert!(index.look(0, None).contains(&selector) && index.look(6, None).contains(&selector));
-        assert!(picked(&index).is_empty());
+        assert!(matched(&index).is_empty());
         assert_eq!(index.groups.iter().count(), 1);
-        // With labels that somebody had before, it is picked again.
+        // The selector matches again when an endpoint gets the labels of the deleted group.
         assert_eq!(index.look(4, labels(3)), [selector]);
-        assert_eq!(picked(&index), [4]);
+        assert_eq!(matched(&index), [4]);
     }
 }

@@ -1,4 +1,5 @@
-//! The labels of an endpoint: its own, its namespace's and its service account's, in Calico's words for them.
+//! The labels that selectors can match on an endpoint: its own, its namespace's and its service account's. They are
+//! combined into one set of labels, using Calico's naming conventions.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,57 +9,59 @@ use tartan_objects::label;
 
 use crate::{Labels, Selector};
 
-/// Labels by name.
+/// Label values by label name.
 pub(crate) type LabelMap = BTreeMap<String, String>;
 /// The labels of each namespace.
 pub(crate) type Namespaces = BTreeMap<Name, LabelMap>;
 
-/// What the labels of a namespace are called by.
+/// Prefix under which an endpoint inherits the labels of its namespace.
 pub(crate) const NAMESPACE_PREFIX: &str = "pcns.";
-/// What the labels of a service account are called by.
+/// Prefix under which an endpoint inherits the labels of its service account.
 pub(crate) const ACCOUNT_PREFIX: &str = "pcsa.";
-/// The label that tells an endpoint's namespace.
+/// The label that holds the name of an endpoint's namespace.
 pub(crate) const NAMESPACE: &str = "projectcalico.org/namespace";
-/// The label that tells its service account.
+/// The label that holds the name of an endpoint's service account.
 pub(crate) const ACCOUNT: &str = "projectcalico.org/serviceaccount";
-/// The label that all pods have and nothing else, always with the value [`KUBERNETES`].
+/// A label that every pod has, and only pods. Its value is always [`KUBERNETES`].
 const ORCHESTRATOR: &str = "projectcalico.org/orchestrator";
 const KUBERNETES: &str = "k8s";
-/// The label of backends of a Service. No selector that people write can have it: it is no label there.
+/// Internal label that marks the backends of a Service. The name is not a valid label name, so users' selectors cannot
+/// contain it.
 pub(crate) const BACKENDS: &str = "~backends";
-/// Its value for all that pods get addresses from. No Service is called so.
+/// Value of [`BACKENDS`] for the network set that holds the pod IP pools. It cannot collide with the value for a
+/// Service.
 pub(crate) const POOLS: &str = "pools";
-/// Stands before labels of the endpoint itself that are called as one of these: no label has it in its name.
-const OWN: char = '=';
-/// The labels that every namespace has by itself: one from Kubernetes ("Automatic labelling"), one from Calico, which gives
-/// the latter to service accounts, too.
+/// Prefix that escapes an endpoint's own label if its name collides with one of the reserved names above. Valid label
+/// names never contain this character.
+const OWN_LABEL_PREFIX: char = '=';
+/// Label with the namespace's name, which Kubernetes adds to every namespace ("Automatic labelling").
 const NAME: &str = "kubernetes.io/metadata.name";
+/// Label with the object's name, which Calico adds to every namespace and service account.
 const CALICO_NAME: &str = "projectcalico.org/name";
 
-/// Labels of all that an endpoint belongs to. What is said of its namespace or service account cannot be said by the
-/// endpoint itself, whatever its own labels are called.
+/// A combined view of the labels of an endpoint, its namespace and its service account. An endpoint cannot spoof
+/// namespace or service account labels by giving its own labels reserved names.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EndpointLabels<'a> {
-    /// Its own.
+    /// The endpoint's own labels.
     pub(crate) own: &'a label::Labels,
-    /// Its namespace; None for what lives in none.
+    /// `None` for host endpoints and cluster-scoped network sets.
     pub(crate) namespace: Option<&'a Name>,
-    /// The labels of its namespace.
+    /// The labels of the endpoint's namespace.
     pub(crate) of_namespace: Option<&'a LabelMap>,
-    /// Its service account.
+    /// The name of the endpoint's service account.
     pub(crate) account: Option<&'a str>,
-    /// The labels of its service account.
+    /// The labels of the endpoint's service account.
     pub(crate) of_account: Option<&'a LabelMap>,
-    /// Whether it is a pod.
     pub(crate) is_pod: bool,
-    /// The Service whose backends it stands for.
+    /// Value of the [`BACKENDS`] label, for a network set that represents Service backends or the pod IP pools.
     pub(crate) backends: Option<&'a str>,
 }
 
 impl Labels for EndpointLabels<'_> {
     fn label(&self, name: &str) -> Option<&str> {
         let namespace = self.namespace.map(Name::as_str);
-        if let Some(name) = name.strip_prefix(OWN) {
+        if let Some(name) = name.strip_prefix(OWN_LABEL_PREFIX) {
             return self.own_value(name);
         }
         if let Some(name) = name.strip_prefix(NAMESPACE_PREFIX) {
@@ -82,46 +85,47 @@ impl Labels for EndpointLabels<'_> {
 }
 
 impl EndpointLabels<'_> {
-    /// Whether a selector picks it. Backends are picked by none that people write, whatever it says.
+    /// Returns true if the selector matches these labels. Sets of Service backends match only the internal selectors on
+    /// [`BACKENDS`], and never a user's selector, not even `all()`.
     pub(crate) fn fit(&self, selector: &Selector) -> bool {
-        let is_about_backends = match selector {
+        let selects_backends = match selector {
             Selector::Is(label, _) | Selector::StartsWith(label, _) => label == BACKENDS,
             _ => false,
         };
-        self.backends.is_some() == is_about_backends && selector.matches(self)
+        self.backends.is_some() == selects_backends && selector.matches(self)
     }
 
     fn own_value(&self, name: &str) -> Option<&str> {
         self.own.get(name).map(label::LabelValue::as_str)
     }
 
-    /// Every label with its value by the name that [`posted`] gives it; `to` hears each once.
-    pub(crate) fn each(&self, mut to: impl FnMut(&str, &str)) {
+    /// Calls `visit` once for each label, with the name under which it is indexed (see [`indexed_name`]) and its value.
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(&str, &str)) {
         for (name, value) in self.own {
-            to(&own_label(name.as_str()), value.as_str());
+            visit(&own_label(name.as_str()), value.as_str());
         }
         if let Some(namespace) = self.namespace {
-            to(NAMESPACE, namespace.as_str());
+            visit(NAMESPACE, namespace.as_str());
         }
         let is_other = |(name, _): &(&String, &String)| ![NAME, CALICO_NAME].contains(&name.as_str());
         for (name, value) in self.of_namespace.into_iter().flatten().filter(is_other) {
-            to(&format!("{NAMESPACE_PREFIX}{name}"), value);
+            visit(&format!("{NAMESPACE_PREFIX}{name}"), value);
         }
         if let Some(account) = self.account {
-            to(ACCOUNT, account);
+            visit(ACCOUNT, account);
         }
         for (name, value) in self.of_account.into_iter().flatten().filter(|(name, _)| *name != CALICO_NAME) {
-            to(&format!("{ACCOUNT_PREFIX}{name}"), value);
+            visit(&format!("{ACCOUNT_PREFIX}{name}"), value);
         }
         if let Some(backends) = self.backends {
-            to(BACKENDS, backends);
+            visit(BACKENDS, backends);
         }
     }
 }
 
-/// Returns the name under which an index finds a label: some labels have the same value under several names. None for the
-/// label that tells nothing among pods.
-pub(crate) fn posted(label: &str) -> Option<&str> {
+/// Returns the canonical name under which a label is indexed, since some labels are aliases of others. Returns `None`
+/// for the orchestrator label, which is not indexed because all pods have it.
+pub(crate) fn indexed_name(label: &str) -> Option<&str> {
     let is_name = |prefix: &str, names: &[&str]| {
         let name = label.strip_prefix(prefix);
         name.is_some_and(|name| names.contains(&name))
@@ -137,12 +141,12 @@ pub(crate) fn posted(label: &str) -> Option<&str> {
     }
 }
 
-/// What an endpoint's own label is called among all its labels.
+/// Returns the name of an endpoint's own label in the combined view, escaped if it collides with a reserved name.
 pub(crate) fn own_label(name: &str) -> Cow<'_, str> {
     let reserved = name.starts_with(NAMESPACE_PREFIX)
         || name.starts_with(ACCOUNT_PREFIX)
         || [NAMESPACE, ACCOUNT, ORCHESTRATOR].contains(&name);
-    if reserved { Cow::Owned(format!("{OWN}{name}")) } else { Cow::Borrowed(name) }
+    if reserved { Cow::Owned(format!("{OWN_LABEL_PREFIX}{name}")) } else { Cow::Borrowed(name) }
 }
 
 fn get<'a>(labels: Option<&'a LabelMap>, name: &str) -> Option<&'a str> {

@@ -1,4 +1,5 @@
-//! What has labels and addresses and is no pod: network sets, host endpoints as others see them, and backends of Services.
+//! Labeled sets of addresses that are not pods: Calico network sets, host endpoints in their role as peers, Service
+//! backends, and the pod IP pools. Selectors match all of these in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,61 +16,62 @@ use crate::labels::{EndpointLabels, Namespaces};
 use crate::ranges::AddressRanges;
 use crate::slab::Slab;
 
-/// What a set is known by; `K` tells host endpoints apart.
+/// Identifies a network set. `K` is the key type of host endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SetKey<K> {
-    /// An object of a kind.
+    /// A NetworkSet or GlobalNetworkSet object.
     Object(PolicyObjectKind, ObjectName),
-    /// Backends of a Service, by protocol and port.
+    /// The backends of a Service for one protocol and port.
     Backends(ObjectName, u8, Option<u16>),
-    /// A host endpoint.
+    /// The addresses of a host endpoint.
     Host(K),
-    /// All that pods get addresses from.
+    /// The IP pools from which pods get their addresses.
     Pools,
 }
 
-/// Addresses that have labels.
+/// A set of addresses with labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NetworkSet {
     pub(crate) namespace: Option<Name>,
     pub(crate) labels: Arc<Labels>,
-    /// The Service whose backends these are, or [`POOLS`](crate::labels::POOLS).
+    /// For Service backends, the Service and port. For the pod IP pools, [`POOLS`](crate::labels::POOLS).
     pub(crate) backends: Option<String>,
-    /// Names of ports, which only hosts have.
+    /// Named ports. Only host endpoints have any.
     pub(crate) ports: Vec<NamedPort>,
     pub(crate) addresses: AddressRanges,
 }
 
-/// All of them.
+/// All network sets, indexed by selector and by address.
 #[derive(Debug, Clone)]
 pub(crate) struct NetworkSets<K> {
     slots: BTreeMap<SetKey<K>, Slot>,
     sets: Slab<NetworkSet>,
     index: Index,
-    /// Those of single addresses, as hosts and backends are: there may be thousands.
+    /// Sets that consist only of single addresses, such as host endpoints and Service backends. There can be thousands,
+    /// so they are indexed by address.
     by_address: BTreeMap<IpAddr, BTreeSet<Slot>>,
-    /// All others.
+    /// Sets that contain address ranges. These are searched linearly.
     by_range: BTreeSet<Slot>,
 }
 
-/// What is another after a change of sets.
+/// The effects of a change to network sets.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SetChange {
-    /// The addresses of which something else is known.
+    /// The addresses whose set membership, matching selectors or named ports changed.
     pub(crate) addresses: AddressRanges,
-    /// The selectors that pick something else there, or pick other addresses.
+    /// The selectors whose matching addresses may have changed.
     pub(crate) selectors: BTreeSet<SelectorId>,
-    /// Names of ports are among what has changed.
-    pub(crate) is_about_ports: bool,
+    /// True if the changed set has or had named ports.
+    pub(crate) has_named_ports: bool,
 }
 
-/// What is known of an address beside the pods that have it.
+/// Summary of the network sets that contain one address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SetsAt<'a> {
-    /// The selectors that pick one of its sets, in order.
-    pub(crate) picked_by: Vec<SelectorId>,
-    /// Names for ports, of each who has some, with the selectors that pick it.
-    pub(crate) callers: Vec<(Vec<SelectorId>, &'a [NamedPort])>,
+pub(crate) struct SetsAtAddress<'a> {
+    /// Sorted IDs of the selectors that match at least one of the sets.
+    pub(crate) matched_by: Vec<SelectorId>,
+    /// For each set that has named ports: the selectors that match the set, and its named ports.
+    pub(crate) named_ports: Vec<(Vec<SelectorId>, &'a [NamedPort])>,
 }
 
 impl<K> Default for NetworkSets<K> {
@@ -85,12 +87,12 @@ impl<K> Default for NetworkSets<K> {
 }
 
 impl NetworkSet {
-    /// Its addresses one by one; None if they are ranges.
+    /// Returns the set's addresses if all of them are single addresses, or `None` if it contains a larger range.
     fn single_addresses(&self) -> Option<Vec<IpAddr>> {
         self.addresses.iter().map(|(first, last)| (first == last).then_some(first)).collect()
     }
 
-    /// All its labels.
+    /// Returns the set's labels, including the labels inherited from its namespace.
     pub(crate) fn labels<'a>(&'a self, namespaces: &'a Namespaces) -> EndpointLabels<'a> {
         EndpointLabels {
             own: &self.labels,
@@ -105,7 +107,7 @@ impl NetworkSet {
 }
 
 impl<K: Clone + Ord> NetworkSets<K> {
-    /// Learns a set, or that it is gone; None if nothing has changed.
+    /// Adds or replaces a set, or removes it if `set` is `None`. Returns `None` if nothing changed.
     pub(crate) fn put(
         &mut self,
         namespaces: &Namespaces,
@@ -117,19 +119,19 @@ impl<K: Clone + Ord> NetworkSets<K> {
         if before == set {
             return None;
         }
-        let picked = |index: &Index, slot: Option<Slot>| -> BTreeSet<SelectorId> {
-            slot.into_iter().flat_map(|slot| index.picked_by(slot)).collect()
+        let matched = |index: &Index, slot: Option<Slot>| -> BTreeSet<SelectorId> {
+            slot.into_iter().flat_map(|slot| index.matched_by(slot)).collect()
         };
-        let picked_before = picked(&self.index, slot);
+        let matched_before = matched(&self.index, slot);
         if let Some((slot, before)) = slot.zip(before.as_ref()) {
-            self.leave(slot, before);
+            self.unindex_addresses(slot, before);
         }
         let now = match &set {
             Some(set) => {
                 let slot = slot.unwrap_or_else(|| self.sets.reserve());
                 self.index.look(slot, Some(set.labels(namespaces)));
                 self.slots.insert(key.clone(), slot);
-                self.enter(slot, set);
+                self.index_addresses(slot, set);
                 self.sets.put(slot, set.clone());
                 Some(slot)
             }
@@ -141,20 +143,21 @@ impl<K: Clone + Ord> NetworkSets<K> {
                 None
             }
         };
-        let mut selectors = picked(&self.index, now);
+        let mut selectors = matched(&self.index, now);
         let ports = |set: &Option<NetworkSet>| set.as_ref().map(|set| set.ports.clone()).unwrap_or_default();
-        let is_about_ports = !(ports(&before).is_empty() && ports(&set).is_empty());
+        let has_named_ports = !(ports(&before).is_empty() && ports(&set).is_empty());
         let addresses = |set: Option<NetworkSet>| set.map(|set| set.addresses).unwrap_or_default();
-        // With the same labels something else is known only of addresses that are new or gone.
-        let is_same = selectors == picked_before && ports(&before) == ports(&set);
+        // If the matching selectors and named ports are unchanged, only added and removed addresses are affected.
+        let is_same = selectors == matched_before && ports(&before) == ports(&set);
         let (old, new) = (addresses(before), addresses(set));
-        let addresses = if is_same { old.difference(&new) } else { AddressRanges::union([&old, &new]) };
-        selectors.extend(picked_before);
-        Some(SetChange { addresses, selectors, is_about_ports })
+        let addresses =
+            if is_same { old.symmetric_difference(&new) } else { AddressRanges::union([&old, &new]) };
+        selectors.extend(matched_before);
+        Some(SetChange { addresses, selectors, has_named_ports })
     }
 
-    /// Has a set found by its addresses.
-    fn enter(&mut self, slot: Slot, set: &NetworkSet) {
+    /// Adds a set to the address index.
+    fn index_addresses(&mut self, slot: Slot, set: &NetworkSet) {
         match set.single_addresses() {
             Some(addresses) => {
                 for address in addresses {
@@ -167,7 +170,7 @@ impl<K: Clone + Ord> NetworkSets<K> {
         }
     }
 
-    fn leave(&mut self, slot: Slot, set: &NetworkSet) {
+    fn unindex_addresses(&mut self, slot: Slot, set: &NetworkSet) {
         self.by_range.remove(&slot);
         for address in set.single_addresses().into_iter().flatten() {
             if let Some(slots) = self.by_address.get_mut(&address) {
@@ -179,8 +182,8 @@ impl<K: Clone + Ord> NetworkSets<K> {
         }
     }
 
-    /// Looks at the sets of a namespace again: its labels have changed.
-    pub(crate) fn look_again(&mut self, namespaces: &Namespaces, namespace: &Name) -> SetChange {
+    /// Matches the sets of a namespace against all selectors again, after the namespace's labels changed.
+    pub(crate) fn reindex_namespace(&mut self, namespaces: &Namespaces, namespace: &Name) -> SetChange {
         let mut all = SetChange::default();
         for (slot, set) in self.sets.iter() {
             if set.namespace.as_ref() != Some(namespace) {
@@ -195,64 +198,65 @@ impl<K: Clone + Ord> NetworkSets<K> {
         all
     }
 
-    /// Uses a selector once more.
+    /// Takes a reference to a selector, indexing it if it is new.
     pub(crate) fn acquire(&mut self, namespaces: &Namespaces, selector: &Selector) -> SelectorId {
         let sets = &self.sets;
         self.index.acquire(selector, |slot| Some(sets.get(slot)?.labels(namespaces)))
     }
 
-    /// Uses a selector once less.
+    /// Drops a reference to a selector.
     pub(crate) fn release(&mut self, id: SelectorId) {
         self.index.release(id);
     }
 
-    /// The place of a selector in use.
+    /// Returns the ID of a selector, if it is in the index.
     pub(crate) fn find(&self, selector: &Selector) -> Option<SelectorId> {
         self.index.find(selector)
     }
 
-    /// Whether a selector in use picks any set.
-    pub(crate) fn picks(&self, id: SelectorId) -> bool {
-        self.index.picked(id).next().is_some()
+    /// Returns true if the selector matches at least one set.
+    pub(crate) fn matches_any_set(&self, id: SelectorId) -> bool {
+        self.index.matched(id).next().is_some()
     }
 
-    /// The addresses of all sets that a selector in use picks.
-    pub(crate) fn picked(&self, selector: &Selector) -> AddressRanges {
-        let slots = self.find(selector).into_iter().flat_map(|id| self.index.picked(id));
+    /// Returns the addresses of all sets that a selector matches. The selector must be in the index.
+    pub(crate) fn matched(&self, selector: &Selector) -> AddressRanges {
+        let slots = self.find(selector).into_iter().flat_map(|id| self.index.matched(id));
         AddressRanges::union(slots.filter_map(|slot| self.sets.get(slot)).map(|set| &set.addresses))
     }
 
-    /// The addresses of all that call a port so, of these only those that a selector in use picks if there is one.
-    pub(crate) fn calling(&self, selector: Option<&Selector>, port: &NamedPort) -> AddressRanges {
-        let picked = selector.map(|selector| self.find(selector));
-        let is_picked = |slot| picked.is_none_or(|id| self.index.picked_by(slot).any(|by| Some(by) == id));
-        let calling = self.sets.iter().filter(|(slot, set)| set.ports.contains(port) && is_picked(*slot));
-        AddressRanges::union(calling.map(|(_, set)| &set.addresses))
+    /// Returns the addresses of all sets that declare this named port and match `selector`, if given. The selector must
+    /// be in the index.
+    pub(crate) fn with_named_port(&self, selector: Option<&Selector>, port: &NamedPort) -> AddressRanges {
+        let matched = selector.map(|selector| self.find(selector));
+        let is_match = |slot| matched.is_none_or(|id| self.index.matched_by(slot).any(|by| Some(by) == id));
+        let with_named_port =
+            self.sets.iter().filter(|(slot, set)| set.ports.contains(port) && is_match(*slot));
+        AddressRanges::union(with_named_port.map(|(_, set)| &set.addresses))
     }
 
-    /// Every set.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &NetworkSet> {
         self.sets.iter().map(|(_, set)| set)
     }
 
-    /// The sets that have an address.
-    pub(crate) fn with(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &NetworkSet)> {
+    /// Returns the sets that contain an address.
+    pub(crate) fn containing(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &NetworkSet)> {
         let single = self.by_address.get(&address).into_iter().flatten();
         let sets = single.chain(&self.by_range).filter_map(|slot| Some((*slot, self.sets.get(*slot)?)));
         sets.filter(move |(_, set)| set.addresses.contains(address))
     }
 
-    /// What is known of an address.
-    pub(crate) fn at(&self, address: IpAddr) -> SetsAt<'_> {
-        let mut at = SetsAt::default();
-        for (slot, set) in self.with(address) {
-            at.picked_by.extend(self.index.picked_by(slot));
+    /// Returns the matching selectors and the named ports of the sets that contain an address.
+    pub(crate) fn at(&self, address: IpAddr) -> SetsAtAddress<'_> {
+        let mut at = SetsAtAddress::default();
+        for (slot, set) in self.containing(address) {
+            at.matched_by.extend(self.index.matched_by(slot));
             if !set.ports.is_empty() {
-                at.callers.push((self.index.picked_by(slot).collect(), &set.ports));
+                at.named_ports.push((self.index.matched_by(slot).collect(), &set.ports));
             }
         }
-        at.picked_by.sort_unstable();
-        at.picked_by.dedup();
+        at.matched_by.sort_unstable();
+        at.matched_by.dedup();
         at
     }
 }

@@ -1,4 +1,4 @@
-//! Who is at an address, asked by what remotes say, without any index.
+//! Matches the owner of an IP address against a rule's conditions directly, without the selector index.
 
 use std::net::IpAddr;
 
@@ -7,39 +7,43 @@ use crate::form::{Endpoint, NamedPort, Remote};
 use crate::labels::EndpointLabels;
 use crate::network_sets::NetworkSet;
 
-/// One of the pods that have an address, with the network sets and host endpoints there. If two pods have it, it is certain
-/// for neither, and each is asked alone.
+/// The owner of an IP address: at most one pod, plus the network sets and host endpoints that contain the address.
+///
+/// If two pods claim the address, the real owner is unknown, so each pod gets its own `Occupant` and is evaluated
+/// separately.
 #[derive(Debug, Clone)]
 pub(crate) struct Occupant<'a> {
     pub(crate) address: IpAddr,
-    /// None if no pod has it.
+    /// `None` if no pod has the address.
     pub(crate) pod: Option<(&'a Endpoint, EndpointLabels<'a>)>,
     pub(crate) sets: Vec<(&'a NetworkSet, EndpointLabels<'a>)>,
 }
 
 impl Occupant<'_> {
-    /// Whether it is one of these remotes.
+    /// Returns true if the address and its labels satisfy the selectors and CIDRs in `remote`.
     pub(crate) fn is(&self, remote: &Remote) -> bool {
-        let picked = |selector: &Selector| {
+        let matched = |selector: &Selector| {
             let mut sets = self.sets.iter().filter(|_| !remote.pods_only);
             self.pod.as_ref().is_some_and(|(_, labels)| labels.fit(selector))
                 || sets.any(|(_, labels)| labels.fit(selector))
         };
-        remote.selector.as_ref().is_none_or(picked)
-            && !remote.not_selector.as_ref().is_some_and(picked)
+        remote.selector.as_ref().is_none_or(matched)
+            && !remote.not_selector.as_ref().is_some_and(matched)
             && remote.nets.as_ref().is_none_or(|nets| nets.iter().any(|net| net.contains(self.address)))
             && !remote.not_nets.iter().any(|net| net.contains(self.address))
     }
 
-    /// The names for ports of each who has some here, and the labels that a remote asks for. As in Calico, a pod does not have
-    /// those of a network set that it is in.
+    /// Returns the named ports of each pod or host endpoint at this address that matches the selector in `remote`.
+    ///
+    /// The endpoint must match by its own labels. As in Calico, a pod does not inherit the labels of a network set that
+    /// contains its address.
     pub(crate) fn callers<'s>(&'s self, remote: &'s Remote) -> impl Iterator<Item = &'s [NamedPort]> {
         let pod = self.pod.iter().map(|(pod, labels)| (&*pod.ports, labels));
         let sets = self.sets.iter().filter(move |_| !remote.pods_only);
         let sets = sets.map(|(set, labels)| (set.ports.as_slice(), labels));
-        let is_one = move |(ports, labels): &(&[NamedPort], &EndpointLabels<'_>)| {
+        let is_match = move |(ports, labels): &(&[NamedPort], &EndpointLabels<'_>)| {
             !ports.is_empty() && remote.selector.as_ref().is_none_or(|selector| labels.fit(selector))
         };
-        pod.chain(sets).filter(is_one).map(|(ports, _)| ports)
+        pod.chain(sets).filter(is_match).map(|(ports, _)| ports)
     }
 }

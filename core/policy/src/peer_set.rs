@@ -1,4 +1,7 @@
-//! Other ends in use: what becomes of each, by the pod that has an address, or by what else is known of it.
+//! A compiled peer set, which maps the address at the other end of a connection (the peer) to a verdict.
+//!
+//! Pod addresses are evaluated by the pod's labels and named ports. All other addresses get their verdict from
+//! precomputed address ranges or, if rules select network sets, from a sequence of address set lookups.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,136 +12,154 @@ use hashbrown::HashMap;
 use tartan_model::{Cidr, Family};
 
 use crate::Selector;
-use crate::address_sets::{AddressSetId, AddressSets, Parts};
-use crate::definition::{Definition, RemotePart, RulePart};
+use crate::address_sets::{AddressSetId, AddressSets, PeerDefinitions};
+use crate::definition::{PeerDefinition, PeerSetDefinition, RuleDefinition};
 use crate::form::{Action, Direction, End, Endpoint, Judgement, NamedPort};
 use crate::index::SelectorId;
-use crate::network_sets::{NetworkSets, SetsAt};
+use crate::network_sets::{NetworkSets, SetsAtAddress};
 use crate::ranges::{AddressRanges, Point, cut};
 
-/// Addresses, the first and the last, and what becomes of them.
+/// An inclusive address range and its verdict.
 pub type JudgedRange = (IpAddr, IpAddr, Judgement);
 
-/// How many sets of addresses a rule asks one by one; one with more remotes gets a set of its own.
-const MOST_SETS: usize = 8;
+/// Maximum number of address sets that one rule looks up one by one. A rule with more peer conditions gets a single
+/// merged set.
+const MAX_SETS_PER_RULE: usize = 8;
 
-/// What becomes of other ends where no entry says otherwise.
+/// The default verdicts of a peer set, for addresses that have no entry of their own.
+///
+/// A peer set maps the address at the other end of a connection to a verdict. Use
+/// [`Engine::member`](crate::Engine::member) to read its entries for individual pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerSetView<'a> {
-    /// Whose other ends they are.
+    /// The direction of the connections. Peers are clients for ingress and servers for egress.
     pub direction: Direction,
-    /// They are looked up by the addresses in a packet's header, before any translation.
+    /// If true, the peer's address is taken from the packet header, before any NAT.
     pub by_packet: bool,
-    /// A rule that logs can be reached.
+    /// True if a rule with the `Log` action is reachable.
     pub is_logged: bool,
-    /// Ranges of addresses in order; no two share an address. None if there are tiers.
+    /// Sorted, disjoint address ranges with their verdicts. Empty if `tiers` is used.
     pub ranges: &'a [JudgedRange],
-    /// What becomes of all others, and of what the last tier passes on.
+    /// The verdict for addresses that neither `ranges` nor `tiers` decides.
     pub otherwise: Judgement,
-    /// Tiers that ask for sets of addresses, in order.
+    /// Address set lookups by tier, in evaluation order. Used instead of `ranges` when rules select network sets.
     pub tiers: &'a [PeerTier],
 }
 
-/// The rules of a tier.
+/// The rules of one tier, compiled into a sequence of address set lookups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTier {
-    /// Sets of addresses in the order in which they are asked, and what becomes of those in it; None is the next tier.
+    /// Address set IDs in lookup order, each with the verdict for its members. `None` continues with the next tier.
     pub steps: Vec<(u64, Option<Judgement>)>,
-    /// What becomes of all others; None is the next tier.
+    /// The verdict for addresses in none of the sets. `None` continues with the next tier.
     pub end: Option<Judgement>,
 }
 
-/// What becomes of addresses where no pod is.
+/// A peer set's verdicts for addresses that belong to no pod. [`PeerSetView`] describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Others {
+pub(crate) struct NonPodVerdicts {
     pub(crate) ranges: Vec<JudgedRange>,
     pub(crate) otherwise: Judgement,
     pub(crate) tiers: Vec<PeerTier>,
 }
 
-impl Others {
-    /// The sets of addresses that it asks for, some of them several times.
+impl NonPodVerdicts {
+    /// Returns the IDs of the address sets that the tiers look up. An ID can occur more than once.
     pub(crate) fn address_sets(&self) -> impl Iterator<Item = AddressSetId> {
         self.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id)
     }
 }
 
-/// A pod at an address, and what else is known there.
-pub(crate) struct Present<'a> {
+/// A pod at one of its addresses, together with the network sets that contain that address.
+pub(crate) struct PodAtAddress<'a> {
     pub(crate) address: IpAddr,
     pub(crate) pod: &'a Endpoint,
-    /// The selectors that pick it, in order.
-    pub(crate) picked_by: Vec<SelectorId>,
-    pub(crate) sets: &'a SetsAt<'a>,
+    /// Sorted IDs of the selectors that match the pod.
+    pub(crate) matched_by: Vec<SelectorId>,
+    pub(crate) sets: &'a SetsAtAddress<'a>,
 }
 
-/// Remotes in use.
+/// A reference-counted peer set, with indexes that quickly find the rules that match a pod.
 #[derive(Debug, Clone)]
 pub(crate) struct CompiledPeerSet {
-    pub(crate) definition: Definition,
+    pub(crate) definition: PeerSetDefinition,
     pub(crate) users: usize,
-    pub(crate) others: Others,
-    /// All remotes, in the order in which they are judged.
-    parts: Vec<Part>,
-    /// Where each tier begins and ends among them, and what then is.
+    pub(crate) non_pod: NonPodVerdicts,
+    /// The peer conditions of all rules, in evaluation order. The `u32` values in the fields below are indexes into
+    /// this list.
+    peers: Vec<CompiledPeer>,
+    /// For each tier, its range in `peers` and its default action.
     tiers: Vec<(Range<u32>, End)>,
     by_selector: HashMap<SelectorId, Vec<u32>>,
     by_set_selector: HashMap<SelectorId, Vec<u32>>,
-    /// Those without a selector for which an endpoint has to call a port so.
+    /// Peer conditions that have no selector but require a named port.
     named: Vec<u32>,
-    /// Those that everybody fits unless something speaks against it.
+    /// Peer conditions that require neither a selector match nor a named port, and therefore must be checked for every
+    /// address.
     plain: Vec<u32>,
-    /// Network sets make a difference now, for pods in them or for others.
-    asks_sets: bool,
+    /// True if any existing network set affects a verdict, for pod addresses or other addresses.
+    uses_sets: bool,
 }
 
+/// One peer condition of a rule, with the rule's action and the IDs of the condition's selectors.
 #[derive(Debug, Clone)]
-struct Part {
+struct CompiledPeer {
     action: Action,
-    part: Option<Arc<RemotePart>>,
-    pods: Asked,
-    sets: Asked,
-    reach: Reach,
-    /// A network set is picked by it, or excluded.
-    asks_sets: bool,
+    /// `None` matches any peer.
+    condition: Option<Arc<PeerDefinition>>,
+    pods: SelectorIds,
+    sets: SelectorIds,
+    scope: NonPodScope,
+    /// True if the condition selects or excludes at least one existing network set.
+    uses_sets: bool,
 }
 
-/// The places of a remote's selectors in an index.
+/// The IDs of a peer condition's selectors in one selector index.
 #[derive(Debug, Clone, Copy, Default)]
-struct Asked {
+struct SelectorIds {
     selector: Option<SelectorId>,
     not_selector: Option<SelectorId>,
 }
 
-/// Which addresses without a pod a remote is about.
+/// The non-pod addresses that a peer condition can match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum NonPodScope {
     None,
-    /// Those of its ranges.
+    /// The addresses in the condition's CIDRs.
     Nets,
-    /// It depends on network sets.
+    /// Addresses that depend on the contents of network sets.
     Sets,
 }
 
 impl CompiledPeerSet {
-    /// Takes a definition into use; `id` and `id_in_sets` give the places of a selector among those that pick endpoints, and
-    /// among those that pick network sets. What becomes of others follows from [`CompiledPeerSet::plan`].
+    /// Compiles a definition. `id` registers a selector in the endpoint index and returns its ID, and `id_in_sets` does
+    /// so in the network set index.
+    ///
+    /// The verdicts for non-pod addresses start as "deny". The caller fills them in from [`CompiledPeerSet::plan`].
     pub(crate) fn new(
-        definition: Definition,
+        definition: PeerSetDefinition,
         mut id: impl FnMut(&Selector) -> SelectorId,
         mut id_in_sets: impl FnMut(&Selector) -> SelectorId,
     ) -> CompiledPeerSet {
-        let mut parts = Vec::new();
+        let mut peers = Vec::new();
         let mut tiers: Vec<(Range<u32>, End)> =
             definition.tiers.iter().map(|tier| (0..0, tier.end)).collect();
-        for (place, action, part) in definition.parts() {
-            let pods = Asked::of(part, &mut id);
-            let asks_sets = part.is_some_and(|part| !part.remote.pods_only);
-            let sets = if asks_sets { Asked::of(part, &mut id_in_sets) } else { Asked::default() };
-            let part = part.cloned();
-            parts.push(Part { action, part, pods, sets, reach: Reach::None, asks_sets: false });
-            if let Some((range, _)) = tiers.get_mut(place) {
-                let end = position(parts.len());
+        for (tier_index, action, condition) in definition.peers() {
+            let pods = SelectorIds::of(condition, &mut id);
+            let uses_sets = condition.is_some_and(|condition| !condition.remote.pods_only);
+            let sets =
+                if uses_sets { SelectorIds::of(condition, &mut id_in_sets) } else { SelectorIds::default() };
+            let condition = condition.cloned();
+            peers.push(CompiledPeer {
+                action,
+                condition,
+                pods,
+                sets,
+                scope: NonPodScope::None,
+                uses_sets: false,
+            });
+            if let Some((range, _)) = tiers.get_mut(tier_index) {
+                let end = position(peers.len());
                 *range = if range.start == range.end { end - 1..end } else { range.start..end };
             }
         }
@@ -146,145 +167,151 @@ impl CompiledPeerSet {
         let mut set = CompiledPeerSet {
             definition,
             users: 1,
-            others: Others { ranges: Vec::new(), otherwise, tiers: Vec::new() },
-            parts,
+            non_pod: NonPodVerdicts { ranges: Vec::new(), otherwise, tiers: Vec::new() },
+            peers,
             tiers,
             by_selector: HashMap::new(),
             by_set_selector: HashMap::new(),
             named: Vec::new(),
             plain: Vec::new(),
-            asks_sets: false,
+            uses_sets: false,
         };
-        set.sort();
+        set.build_indexes();
         set
     }
 
-    fn sort(&mut self) {
-        for (at, part) in self.parts.iter().enumerate() {
+    fn build_indexes(&mut self) {
+        for (at, peer) in self.peers.iter().enumerate() {
             let at = position(at);
-            if let Some(id) = part.sets.selector {
+            if let Some(id) = peer.sets.selector {
                 self.by_set_selector.entry(id).or_default().push(at);
             }
-            match (part.pods.selector, &part.part) {
+            match (peer.pods.selector, &peer.condition) {
                 (Some(id), _) => self.by_selector.entry(id).or_default().push(at),
-                (None, Some(part)) if part.port.is_some() => self.named.push(at),
+                (None, Some(condition)) if condition.port.is_some() => self.named.push(at),
                 (None, _) => self.plain.push(at),
             }
         }
     }
 
-    /// The selectors in use that pick endpoints.
+    /// Returns the IDs of the peer set's selectors in the endpoint index.
     pub(crate) fn selectors(&self) -> impl Iterator<Item = SelectorId> + use<'_> {
-        self.parts.iter().flat_map(|part| part.pods.ids())
+        self.peers.iter().flat_map(|peer| peer.pods.ids())
     }
 
-    /// The selectors in use that pick network sets.
+    /// Returns the IDs of the peer set's selectors in the network set index.
     pub(crate) fn set_selectors(&self) -> impl Iterator<Item = SelectorId> + use<'_> {
-        self.parts.iter().flat_map(|part| part.sets.ids())
+        self.peers.iter().flat_map(|peer| peer.sets.ids())
     }
 
-    /// Whether it may judge an endpoint by more than its address.
-    pub(crate) fn tells(&self, endpoint: &Endpoint) -> bool {
-        !endpoint.is_host() && (endpoint.local || !self.definition.from_here)
+    /// Returns true if the endpoint can have its own entry in this peer set. Only pods can, and in some peer sets only
+    /// local pods.
+    pub(crate) fn can_have_entry(&self, endpoint: &Endpoint) -> bool {
+        !endpoint.is_host() && (endpoint.local || !self.definition.local_peers_only)
     }
 
-    /// Whether it looks at the names of ports of endpoints that no selector picks.
-    pub(crate) fn looks_at_names(&self) -> bool {
-        let excludes = |part: &Part| part.part.as_ref().is_some_and(|part| !part.not_ports.is_empty());
-        !self.named.is_empty() || self.parts.iter().any(excludes)
+    /// Returns true if named ports can affect the verdict of an endpoint that none of the selectors matches.
+    pub(crate) fn matches_by_named_port(&self) -> bool {
+        let excludes =
+            |peer: &CompiledPeer| peer.condition.as_ref().is_some_and(|it| !it.not_ports.is_empty());
+        !self.named.is_empty() || self.peers.iter().any(excludes)
     }
 
-    /// Whether network sets make a difference now.
-    pub(crate) fn asks_sets(&self) -> bool {
-        self.asks_sets
+    /// Returns true if any existing network set affects a verdict.
+    pub(crate) fn uses_sets(&self) -> bool {
+        self.uses_sets
     }
 
-    /// Looks at the network sets that there are, and tells whether other remotes depend on them than before.
-    pub(crate) fn look<K: Clone + Ord>(&mut self, sets: &NetworkSets<K>) -> bool {
+    /// Rechecks which peer conditions match existing network sets. Returns true if the [`NonPodScope`] of any condition
+    /// changed.
+    pub(crate) fn refresh_scopes<K: Clone + Ord>(&mut self, sets: &NetworkSets<K>) -> bool {
         let mut has_changed = false;
-        for part in &mut self.parts {
-            let before = part.reach;
-            part.look(sets);
-            has_changed |= part.reach != before;
+        for peer in &mut self.peers {
+            let before = peer.scope;
+            peer.refresh_scope(sets);
+            has_changed |= peer.scope != before;
         }
-        self.asks_sets = self.parts.iter().any(|part| part.asks_sets);
+        self.uses_sets = self.peers.iter().any(|peer| peer.uses_sets);
         has_changed
     }
 
-    /// What becomes of addresses without a pod. Those who are judged by a set that tells only endpoints of this node all
-    /// have entries of their own, so it needs no sets of addresses.
-    pub(crate) fn plan(&self) -> Plan {
-        let by_ranges = self.parts.iter().all(|part| part.reach != Reach::Sets);
-        if self.definition.from_here || by_ranges {
-            return Plan::Ranges(self.cut());
+    /// Plans the verdicts for non-pod addresses.
+    ///
+    /// A peer set that is evaluated only for local pods needs no address sets, because the pods' own entries already
+    /// account for network sets.
+    pub(crate) fn plan(&self) -> VerdictPlan {
+        let by_ranges = self.peers.iter().all(|peer| peer.scope != NonPodScope::Sets);
+        if self.definition.local_peers_only || by_ranges {
+            return VerdictPlan::Ranges(self.verdicts_by_range());
         }
-        let mut parts = self.parts.iter();
+        let mut peers = self.peers.iter();
         let mut plans = Vec::new();
         for tier in &self.definition.tiers {
-            let mut plan = TierPlan { steps: Vec::new(), end: judgement_at(tier.end) };
+            let mut plan = TierPlan { steps: Vec::new(), end: tier_default_verdict(tier.end) };
             for rule in &tier.rules {
-                let size = rule.remotes.as_ref().map_or(1, BTreeSet::len);
-                let of_rule = parts.by_ref().take(size).filter(|part| part.reach != Reach::None);
-                plan.add(rule, of_rule.filter_map(|part| part.part.clone()).collect());
+                let size = rule.peers.as_ref().map_or(1, BTreeSet::len);
+                let of_rule = peers.by_ref().take(size).filter(|peer| peer.scope != NonPodScope::None);
+                plan.add(rule, of_rule.filter_map(|peer| peer.condition.clone()).collect());
             }
-            match plans.last_mut().filter(|before: &&mut TierPlan| before.decides_by_steps()) {
+            match plans.last_mut().filter(|before: &&mut TierPlan| before.can_merge_with_next()) {
                 Some(before) => before.append(plan),
                 None => plans.push(plan),
             }
         }
-        Plan::Tiers(plans)
+        VerdictPlan::Tiers(plans)
     }
 
-    /// What becomes of those that no tier decides about.
-    pub(crate) fn after(&self) -> Judgement {
+    /// Returns the verdict for peers that no tier allows or denies.
+    pub(crate) fn default_verdict(&self) -> Judgement {
         if self.definition.by_packet { Judgement::Undecided } else { Judgement::Allow }
     }
 
-    /// What becomes of a pod at one of its addresses.
-    pub(crate) fn judge(&self, present: &Present<'_>) -> Judgement {
+    /// Returns the verdict for a pod at one of its addresses.
+    pub(crate) fn evaluate(&self, target: &PodAtAddress<'_>) -> Judgement {
         let of = |map: &HashMap<SelectorId, Vec<u32>>, ids: &[SelectorId]| -> Vec<u32> {
             ids.iter().filter_map(|id| map.get(id)).flatten().copied().collect()
         };
-        let picked = of(&self.by_selector, &present.picked_by).into_iter();
-        let by_sets = of(&self.by_set_selector, &present.sets.picked_by).into_iter();
-        let fits = |at: &u32| self.part(*at).is_some_and(|part| part.fits(present));
-        let told = picked.chain(by_sets).chain(self.named.iter().copied());
-        let mut found: BTreeSet<u32> = told.filter(fits).collect();
-        if !found.is_empty() && self.only_allows() {
+        let matched = of(&self.by_selector, &target.matched_by).into_iter();
+        let by_sets = of(&self.by_set_selector, &target.sets.matched_by).into_iter();
+        let matches = |at: &u32| self.peer(*at).is_some_and(|peer| peer.matches(target));
+        let candidates = matched.chain(by_sets).chain(self.named.iter().copied());
+        let mut matching: BTreeSet<u32> = candidates.filter(matches).collect();
+        if !matching.is_empty() && self.only_allows() {
             return Judgement::Allow;
         }
-        found.extend(self.plain.iter().copied().filter(fits));
-        self.verdict(&found)
+        matching.extend(self.plain.iter().copied().filter(matches));
+        self.verdict(&matching)
     }
 
-    /// What becomes of an address where no pod is.
-    pub(crate) fn judge_address(&self, address: IpAddr, sets: &AddressSets) -> Judgement {
-        let Others { ranges, otherwise, tiers } = &self.others;
+    /// Returns the verdict for an address that belongs to no pod.
+    pub(crate) fn evaluate_address(&self, address: IpAddr, sets: &AddressSets) -> Judgement {
+        let NonPodVerdicts { ranges, otherwise, tiers } = &self.non_pod;
         for tier in tiers {
             let step = tier.steps.iter().find(|(id, _)| sets.contains(*id, address));
-            if let Some(judgement) = step.map_or(tier.end, |(_, judgement)| *judgement) {
-                return judgement;
+            if let Some(verdict) = step.map_or(tier.end, |(_, verdict)| *verdict) {
+                return verdict;
             }
         }
         let at = ranges.partition_point(|(_, last, _)| *last < address);
         let found = ranges.get(at).filter(|(first, ..)| *first <= address);
-        found.map_or(*otherwise, |(_, _, judgement)| *judgement)
+        found.map_or(*otherwise, |(_, _, verdict)| *verdict)
     }
 
-    fn part(&self, at: u32) -> Option<&Part> {
-        self.parts.get(usize::try_from(at).ok()?)
+    fn peer(&self, at: u32) -> Option<&CompiledPeer> {
+        self.peers.get(usize::try_from(at).ok()?)
     }
 
     fn only_allows(&self) -> bool {
-        self.tiers.len() == 1 && self.parts.iter().all(|part| part.action == Action::Allow)
+        self.tiers.len() == 1 && self.peers.iter().all(|peer| peer.action == Action::Allow)
     }
 
-    /// Cuts all addresses where what becomes of them changes, by ranges alone.
-    fn cut(&self) -> Others {
-        let everybody = |at: &u32| self.part(*at).is_some_and(|part| part.part.is_none());
-        let always: BTreeSet<u32> = self.plain.iter().copied().filter(everybody).collect();
+    /// Computes the verdicts for non-pod addresses from CIDRs alone, by splitting the address space where the verdict
+    /// changes.
+    fn verdicts_by_range(&self) -> NonPodVerdicts {
+        let any_peer = |at: &u32| self.peer(*at).is_some_and(|peer| peer.condition.is_none());
+        let always: BTreeSet<u32> = self.plain.iter().copied().filter(any_peer).collect();
         let otherwise = self.verdict(&always);
-        let ranges_of = |at: &u32| Some((*at, self.part(*at)?.part.as_ref()?.remote.ranges()));
+        let ranges_of = |at: &u32| Some((*at, self.peer(*at)?.condition.as_ref()?.remote.ranges()));
         let plain: Vec<(u32, AddressRanges)> = self.plain.iter().filter_map(ranges_of).collect();
         let mut ranges: Vec<JudgedRange> = Vec::new();
         for family in Family::ALL {
@@ -293,83 +320,87 @@ impl CompiledPeerSet {
                 nets.map(move |(first, last)| (first, last, *at))
             });
             cut(of_family, Cidr::everything(family).last(), |first, last, covering| {
-                let judgement = self.verdict(&(&always | covering));
+                let verdict = self.verdict(&(&always | covering));
                 match ranges.last_mut() {
-                    Some((_, end, same)) if *same == judgement && end.following() == Some(first) => {
+                    Some((_, end, same)) if *same == verdict && end.following() == Some(first) => {
                         *end = last;
                     }
-                    _ => ranges.push((first, last, judgement)),
+                    _ => ranges.push((first, last, verdict)),
                 }
                 Some(())
             });
         }
-        ranges.retain(|(_, _, judgement)| *judgement != otherwise);
-        Others { ranges, otherwise, tiers: Vec::new() }
+        ranges.retain(|(_, _, verdict)| *verdict != otherwise);
+        NonPodVerdicts { ranges, otherwise, tiers: Vec::new() }
     }
 
-    /// What becomes of one for which these hold.
-    fn verdict(&self, found: &BTreeSet<u32>) -> Judgement {
+    /// Returns the verdict for a peer, given the indexes of the peer conditions that it matches.
+    fn verdict(&self, matching: &BTreeSet<u32>) -> Judgement {
         for (range, end) in &self.tiers {
-            let first = found.range(range.clone()).next().and_then(|at| self.part(*at));
-            let decided = first.map_or(judgement_at(*end), |part| judgement_by(part.action));
-            if let Some(judgement) = decided {
-                return judgement;
+            let first = matching.range(range.clone()).next().and_then(|at| self.peer(*at));
+            let decided = first.map_or(tier_default_verdict(*end), |peer| action_verdict(peer.action));
+            if let Some(verdict) = decided {
+                return verdict;
             }
         }
-        self.after()
+        self.default_verdict()
     }
 }
 
-/// What becomes of addresses without a pod, before the sets that it asks are in use.
-pub(crate) enum Plan {
-    /// By ranges alone.
-    Ranges(Others),
-    /// By sets of addresses.
+/// A peer set's verdicts for non-pod addresses, before the address sets that they need have been allocated.
+pub(crate) enum VerdictPlan {
+    /// The verdicts depend only on CIDRs.
+    Ranges(NonPodVerdicts),
+    /// The verdicts need address set lookups.
     Tiers(Vec<TierPlan>),
 }
 
-/// As [`PeerTier`].
+/// A [`PeerTier`] that holds the definitions of its address sets instead of their IDs.
 pub(crate) struct TierPlan {
-    steps: Vec<(Parts, Option<Judgement>)>,
+    steps: Vec<(PeerDefinitions, Option<Judgement>)>,
     end: Option<Judgement>,
 }
 
 impl TierPlan {
-    /// Adds a rule with those of its remotes that an address may fit.
-    fn add(&mut self, rule: &RulePart, parts: Parts) {
-        let judgement = judgement_by(rule.action);
-        if rule.remotes.is_none() {
-            self.end = judgement;
-        } else if parts.len() > MOST_SETS {
-            self.steps.push((parts, judgement));
+    /// Appends a rule. `peers` holds the rule's peer conditions that can match a non-pod address.
+    fn add(&mut self, rule: &RuleDefinition, peers: PeerDefinitions) {
+        let verdict = action_verdict(rule.action);
+        if rule.peers.is_none() {
+            self.end = verdict;
+        } else if peers.len() > MAX_SETS_PER_RULE {
+            self.steps.push((peers, verdict));
         } else {
-            self.steps.extend(parts.into_iter().map(|part| (Parts::from([part]), judgement)));
+            self.steps.extend(peers.into_iter().map(|peer| (PeerDefinitions::from([peer]), verdict)));
         }
     }
 
-    /// Whether each of its steps decides, and all others go on to the next tier: then both are one.
-    fn decides_by_steps(&self) -> bool {
-        self.end.is_none() && self.steps.iter().all(|(_, judgement)| judgement.is_some())
+    /// Returns true if every lookup gives a final verdict and all other addresses continue to the next tier. Such a
+    /// tier can be merged with the next one.
+    fn can_merge_with_next(&self) -> bool {
+        self.end.is_none() && self.steps.iter().all(|(_, verdict)| verdict.is_some())
     }
 
-    /// Adds the tier behind it.
+    /// Merges the next tier into this one.
     fn append(&mut self, next: TierPlan) {
         self.steps.extend(next.steps);
         self.end = next.end;
     }
 
-    /// The same with the ids of its sets.
-    pub(crate) fn with_ids(self, mut id: impl FnMut(&Parts) -> AddressSetId) -> PeerTier {
-        let steps = self.steps.iter().map(|(parts, judgement)| (id(parts), *judgement)).collect();
+    /// Converts the plan into a [`PeerTier`], calling `id` to get the ID of each address set.
+    pub(crate) fn with_ids(self, mut id: impl FnMut(&PeerDefinitions) -> AddressSetId) -> PeerTier {
+        let steps = self.steps.iter().map(|(peers, verdict)| (id(peers), *verdict)).collect();
         PeerTier { steps, end: self.end }
     }
 }
 
-impl Asked {
-    fn of(part: Option<&Arc<RemotePart>>, id: &mut impl FnMut(&Selector) -> SelectorId) -> Asked {
-        let Some(part) = part else { return Asked::default() };
-        let selector = part.remote.selector.as_ref().map(&mut *id);
-        Asked { selector, not_selector: part.remote.not_selector.as_ref().map(id) }
+impl SelectorIds {
+    fn of(
+        condition: Option<&Arc<PeerDefinition>>,
+        id: &mut impl FnMut(&Selector) -> SelectorId,
+    ) -> SelectorIds {
+        let Some(condition) = condition else { return SelectorIds::default() };
+        let selector = condition.remote.selector.as_ref().map(&mut *id);
+        SelectorIds { selector, not_selector: condition.remote.not_selector.as_ref().map(id) }
     }
 
     fn ids(self) -> impl Iterator<Item = SelectorId> {
@@ -377,56 +408,58 @@ impl Asked {
     }
 }
 
-impl Part {
-    /// Looks at the network sets that there are.
-    fn look<K: Clone + Ord>(&mut self, sets: &NetworkSets<K>) {
-        let Some(part) = &self.part else {
-            self.reach = Reach::Nets;
+impl CompiledPeer {
+    /// Recomputes `scope` and `uses_sets` from the network sets that currently exist.
+    fn refresh_scope<K: Clone + Ord>(&mut self, sets: &NetworkSets<K>) {
+        let Some(condition) = &self.condition else {
+            self.scope = NonPodScope::Nets;
             return;
         };
-        let (selector, port) = (&part.remote.selector, &part.port);
-        let picks = |id: Option<SelectorId>| id.is_some_and(|id| sets.picks(id));
-        let calls =
-            |port: &NamedPort| !part.remote.pods_only && !sets.calling(selector.as_ref(), port).is_empty();
-        let is_picked = picks(self.sets.selector);
-        let is_called = port.as_ref().is_some_and(calls);
-        let excludes = picks(self.sets.not_selector) || part.not_ports.iter().any(calls);
-        self.asks_sets = is_picked || is_called || excludes;
-        self.reach = if selector.is_some() && !is_picked || port.is_some() && !is_called {
-            Reach::None
-        } else if self.asks_sets {
-            Reach::Sets
+        let (selector, port) = (&condition.remote.selector, &condition.port);
+        let matches_any_set = |id: Option<SelectorId>| id.is_some_and(|id| sets.matches_any_set(id));
+        let declares = |port: &NamedPort| {
+            !condition.remote.pods_only && !sets.with_named_port(selector.as_ref(), port).is_empty()
+        };
+        let is_selected = matches_any_set(self.sets.selector);
+        let declares_port = port.as_ref().is_some_and(declares);
+        let excludes = matches_any_set(self.sets.not_selector) || condition.not_ports.iter().any(declares);
+        self.uses_sets = is_selected || declares_port || excludes;
+        self.scope = if selector.is_some() && !is_selected || port.is_some() && !declares_port {
+            NonPodScope::None
+        } else if self.uses_sets {
+            NonPodScope::Sets
         } else {
-            Reach::Nets
+            NonPodScope::Nets
         };
     }
 
-    fn fits(&self, present: &Present<'_>) -> bool {
-        let Some(part) = &self.part else { return true };
-        let (remote, address) = (&part.remote, present.address);
+    fn matches(&self, target: &PodAtAddress<'_>) -> bool {
+        let Some(condition) = &self.condition else { return true };
+        let (remote, address) = (&condition.remote, target.address);
         let is_in =
             |ids: &[SelectorId], id: Option<SelectorId>| id.is_some_and(|id| ids.binary_search(&id).is_ok());
-        let is = |pods, sets| is_in(&present.picked_by, pods) || is_in(&present.sets.picked_by, sets);
-        // Who calls a port so has to have the labels, too.
+        let is = |pods, sets| is_in(&target.matched_by, pods) || is_in(&target.sets.matched_by, sets);
+        // A named port counts only if the endpoint that declares it also matches the selector.
         let has = |ids: &[SelectorId], id: Option<SelectorId>| id.is_none() || is_in(ids, id);
-        let calls = |port: &NamedPort| {
-            let is_called = |(picked_by, ports): &(Vec<SelectorId>, &[NamedPort])| {
-                has(picked_by, self.sets.selector) && ports.contains(port)
+        let declares = |port: &NamedPort| {
+            let declares_port = |(matched_by, ports): &(Vec<SelectorId>, &[NamedPort])| {
+                has(matched_by, self.sets.selector) && ports.contains(port)
             };
-            has(&present.picked_by, self.pods.selector) && present.pod.ports.contains(port)
-                || !remote.pods_only && present.sets.callers.iter().any(is_called)
+            has(&target.matched_by, self.pods.selector) && target.pod.ports.contains(port)
+                || !remote.pods_only && target.sets.named_ports.iter().any(declares_port)
         };
         (remote.selector.is_none() || is(self.pods.selector, self.sets.selector))
             && !is(self.pods.not_selector, self.sets.not_selector)
             && remote.nets.as_ref().is_none_or(|nets| nets.iter().any(|net| net.contains(address)))
             && !remote.not_nets.iter().any(|net| net.contains(address))
-            && part.port.as_ref().is_none_or(calls)
-            && !part.not_ports.iter().any(calls)
+            && condition.port.as_ref().is_none_or(declares)
+            && !condition.not_ports.iter().any(declares)
     }
 }
 
-/// What a rule does with what it is about; None if the next tier judges. Rules that log are no part of a definition.
-fn judgement_by(action: Action) -> Option<Judgement> {
+/// Returns the verdict of a matching rule, or `None` to continue with the next tier. Definitions never contain `Log`
+/// rules.
+fn action_verdict(action: Action) -> Option<Judgement> {
     match action {
         Action::Allow => Some(Judgement::Allow),
         Action::Deny => Some(Judgement::Deny),
@@ -434,7 +467,7 @@ fn judgement_by(action: Action) -> Option<Judgement> {
     }
 }
 
-fn judgement_at(end: End) -> Option<Judgement> {
+fn tier_default_verdict(end: End) -> Option<Judgement> {
     match end {
         End::Deny => Some(Judgement::Deny),
         End::Pass => None,

@@ -1,4 +1,5 @@
-//! Ranges of ports and of addresses: joined, taken out of each other, and cut where one begins or ends.
+//! Set operations on inclusive ranges of ports and IP addresses: merging, subtracting, and splitting at range
+//! boundaries.
 
 use std::cmp::max;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +9,8 @@ use std::sync::Arc;
 
 use tartan_model::{Cidr, Family};
 
-/// Something that ranges are made of: a port, or an address. After the last one of a family there is none.
+/// A value that can bound a range: a port or an IP address. The last IPv4 address has no successor, so ranges never
+/// span address families.
 pub(crate) trait Point: Copy + Ord {
     fn following(self) -> Option<Self>;
     fn preceding(self) -> Option<Self>;
@@ -40,38 +42,38 @@ impl Point for IpAddr {
     }
 }
 
-/// Returns the same as ranges in order, first and last, of which no two overlap or touch.
+/// Sorts inclusive ranges and merges those that overlap or are adjacent.
 pub(crate) fn joined<T: Point>(mut ranges: Vec<(T, T)>) -> Vec<(T, T)> {
     // The stable sort is quick where parts are in order already, as those of network sets are.
     ranges.sort();
     ranges.dedup_by(|(first, last), (_, end)| {
-        let is_one = *first <= *end || end.following() == Some(*first);
-        if is_one {
+        let can_merge = *first <= *end || end.following() == Some(*first);
+        if can_merge {
             *end = max(*end, *last);
         }
-        is_one
+        can_merge
     });
     ranges
 }
 
-/// Returns what is left of ranges once others are taken out. Both are joined.
-pub(crate) fn without<T: Point>(ranges: &[(T, T)], gone: &[(T, T)]) -> Vec<(T, T)> {
+/// Returns `ranges` minus `removed`. Both lists must be sorted and merged.
+pub(crate) fn without<T: Point>(ranges: &[(T, T)], removed: &[(T, T)]) -> Vec<(T, T)> {
     let mut left = Vec::new();
-    let mut gone = gone.iter().copied().peekable();
+    let mut removed = removed.iter().copied().peekable();
     for (first, last) in ranges.iter().copied() {
         let mut from = Some(first);
-        while let (Some(at), Some((begin, end))) = (from, gone.peek().copied()) {
+        while let (Some(at), Some((begin, end))) = (from, removed.peek().copied()) {
             if begin > last {
                 break;
             }
             if end < at {
-                gone.next();
+                removed.next();
                 continue;
             }
             if at < begin {
                 left.extend(begin.preceding().map(|until| (at, until)));
             }
-            // What reaches beyond the end is asked again for the next range.
+            // A removed range that extends past this range is not consumed, because it may also overlap the next one.
             from = end.following().filter(|_| end < last);
         }
         left.extend(from.map(|from| (from, last)));
@@ -79,56 +81,57 @@ pub(crate) fn without<T: Point>(ranges: &[(T, T)], gone: &[(T, T)]) -> Vec<(T, T
     left
 }
 
-/// Cuts a line where ranges on it begin or end. `take` hears each piece from the first beginning to `end`, with what covers
-/// it, until it returns None. Ranges of one thing do not overlap.
+/// Splits a space of ports or addresses wherever one of the tagged ranges begins or ends.
+///
+/// Calls `visit` for each piece from the lowest range start up to `end`, with the tags of the ranges that cover the
+/// piece. Stops early if `visit` returns `None`. Ranges with the same tag must not overlap.
 pub(crate) fn cut<T: Point, W: Copy + Ord>(
     ranges: impl IntoIterator<Item = (T, T, W)>,
     end: T,
-    mut take: impl FnMut(T, T, &BTreeSet<W>) -> Option<()>,
+    mut visit: impl FnMut(T, T, &BTreeSet<W>) -> Option<()>,
 ) -> Option<()> {
-    let mut turns: BTreeMap<T, (Vec<W>, Vec<W>)> = BTreeMap::new();
-    for (first, last, what) in ranges {
-        turns.entry(first).or_default().0.push(what);
+    let mut boundaries: BTreeMap<T, (Vec<W>, Vec<W>)> = BTreeMap::new();
+    for (first, last, tag) in ranges {
+        boundaries.entry(first).or_default().0.push(tag);
         if let Some(next) = last.following() {
-            turns.entry(next).or_default().1.push(what);
+            boundaries.entry(next).or_default().1.push(tag);
         }
     }
     let mut covering = BTreeSet::new();
-    let mut turns = turns.into_iter().peekable();
-    while let Some((first, (begin, ended))) = turns.next() {
-        // A range may end where another of the same thing begins.
-        for what in &ended {
-            covering.remove(what);
+    let mut boundaries = boundaries.into_iter().peekable();
+    while let Some((first, (begin, ended))) = boundaries.next() {
+        // Remove before adding, because one range may end right where another with the same tag begins.
+        for tag in &ended {
+            covering.remove(tag);
         }
         covering.extend(begin);
-        let last = turns.peek().and_then(|(next, _)| next.preceding()).unwrap_or(end);
-        take(first, last, &covering)?;
+        let last = boundaries.peek().and_then(|(next, _)| next.preceding()).unwrap_or(end);
+        visit(first, last, &covering)?;
     }
     Some(())
 }
 
-/// Addresses of both families as ranges in order, first and last, of which no two overlap or touch.
+/// A set of IPv4 and IPv6 addresses, stored as sorted, inclusive ranges that neither overlap nor are adjacent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AddressRanges(Arc<[(IpAddr, IpAddr)]>);
 
 impl AddressRanges {
-    /// The addresses of all these ranges.
+    /// Returns the union of these CIDRs.
     pub(crate) fn of(nets: impl IntoIterator<Item = Cidr>) -> AddressRanges {
         let ranges = nets.into_iter().map(|net| (net.first(), net.last())).collect();
         AddressRanges(joined(ranges).into())
     }
 
-    /// All there are.
+    /// Returns all IPv4 and IPv6 addresses.
     pub(crate) fn everything() -> AddressRanges {
         AddressRanges::of(Family::ALL.map(Cidr::everything))
     }
 
-    /// Everything that is in one of these.
     pub(crate) fn union<'a>(parts: impl IntoIterator<Item = &'a AddressRanges>) -> AddressRanges {
         let mut parts: Vec<&AddressRanges> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         match parts.pop() {
             None => AddressRanges::default(),
-            // It is shared, not copied: most selectors pick one network set.
+            // Share the ranges instead of copying them. This is the common case: most selectors match one network set.
             Some(only) if parts.is_empty() => only.clone(),
             Some(last) => {
                 let all = parts.into_iter().chain([last]).flat_map(|part| part.iter()).collect();
@@ -137,18 +140,17 @@ impl AddressRanges {
         }
     }
 
-    /// What is left of it without others.
-    pub(crate) fn without(&self, gone: &AddressRanges) -> AddressRanges {
-        if gone.is_empty() { self.clone() } else { AddressRanges(without(&self.0, &gone.0).into()) }
+    /// Returns the addresses that are in `self` but not in `removed`.
+    pub(crate) fn without(&self, removed: &AddressRanges) -> AddressRanges {
+        if removed.is_empty() { self.clone() } else { AddressRanges(without(&self.0, &removed.0).into()) }
     }
 
-    /// What both have.
-    pub(crate) fn within(&self, other: &AddressRanges) -> AddressRanges {
+    pub(crate) fn intersection(&self, other: &AddressRanges) -> AddressRanges {
         self.without(&self.without(other))
     }
 
-    /// What one has and the other has not.
-    pub(crate) fn difference(&self, other: &AddressRanges) -> AddressRanges {
+    /// Returns the addresses that are in exactly one of the two sets.
+    pub(crate) fn symmetric_difference(&self, other: &AddressRanges) -> AddressRanges {
         AddressRanges::union([&self.without(other), &other.without(self)])
     }
 
@@ -165,7 +167,7 @@ impl AddressRanges {
         self.0.iter().copied()
     }
 
-    /// Each address of it.
+    /// Iterates over every individual address.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<'_> {
         let of = |(first, last): (IpAddr, IpAddr)| {
             successors(Some(first), move |at| at.following().filter(|next| *next <= last))
@@ -173,7 +175,7 @@ impl AddressRanges {
         self.iter().flat_map(of)
     }
 
-    /// As the kernel's sets take them.
+    /// Returns the shared list of ranges, which is the format used to fill kernel sets.
     pub(crate) fn shared(&self) -> &Arc<[(IpAddr, IpAddr)]> {
         &self.0
     }
@@ -189,16 +191,16 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_overlap_or_touch_are_one() {
+    fn overlapping_and_adjacent_ranges_merge() {
         assert_eq!(joined(vec![(5, 7), (1, 2), (3, 3), (6, 6), (9_u16, 9)]), [(1, 3), (5, 7), (9, 9)]);
         let halves = nets(&["128.0.0.0/1", "::/0", "0.0.0.0/1", "10.0.0.0/8"]);
         assert_eq!(halves, nets(&["0.0.0.0/0", "::/0"]));
-        assert_eq!(halves.iter().count(), 2, "families do not touch");
+        assert_eq!(halves.iter().count(), 2, "IPv4 and IPv6 ranges are never merged");
     }
 
     #[test]
-    fn what_is_left_has_edges() {
-        let left = |gone: &[(u16, u16)]| without(&[(10, 20), (30, u16::MAX)], gone);
+    fn subtraction_keeps_exact_boundaries() {
+        let left = |removed: &[(u16, u16)]| without(&[(10, 20), (30, u16::MAX)], removed);
         assert_eq!(left(&[]), [(10, 20), (30, u16::MAX)]);
         assert_eq!(left(&[(0, 9), (21, 29)]), [(10, 20), (30, u16::MAX)]);
         assert_eq!(left(&[(0, 10), (12, 12), (20, 30)]), [(11, 11), (13, 19), (31, u16::MAX)]);
@@ -207,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_told_by_both() {
+    fn set_operations_work_for_both_families() {
         let large = nets(&["10.0.0.0/24", "fd00::/64"]);
         let small = nets(&["10.0.0.64/26", "fd00::/65", "11.0.0.0/8"]);
-        assert_eq!(large.within(&small), nets(&["10.0.0.64/26", "fd00::/65"]));
+        assert_eq!(large.intersection(&small), nets(&["10.0.0.64/26", "fd00::/65"]));
         let apart = ["10.0.0.0/26", "10.0.0.128/25", "fd00::8000:0:0:0/65", "11.0.0.0/8"];
-        assert_eq!(large.difference(&small), nets(&apart));
+        assert_eq!(large.symmetric_difference(&small), nets(&apart));
         assert_eq!(nets(&["fd00::/64"]).without(&nets(&["0.0.0.0/0"])), nets(&["fd00::/64"]));
         let found = ["10.0.0.63", "10.0.0.64", "11.255.255.255", "::", "fd00::1"]
             .map(|address| small.contains(address.parse().unwrap()));
@@ -221,11 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_cut_where_something_changes() {
+    fn ranges_are_split_at_every_boundary() {
         let mut pieces = Vec::new();
         let ranges = [(10, 20, 0), (15, u16::MAX, 1), (21, 21, 0)];
-        let whole = cut(ranges, u16::MAX, |first, last, what| {
-            pieces.push((first, last, what.iter().copied().collect::<Vec<_>>()));
+        let whole = cut(ranges, u16::MAX, |first, last, tag| {
+            pieces.push((first, last, tag.iter().copied().collect::<Vec<_>>()));
             (first < 22).then_some(())
         });
         let both = vec![0, 1];

@@ -1,5 +1,5 @@
-//! Services that rules name: who is behind them, by what their backends are known to be, or else by the pods that they
-//! select.
+//! Resolves the Services that rules refer to. A Service stands for its backend addresses if those are known, and
+//! otherwise for the pods that its selector matches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,11 +16,11 @@ use crate::labels::BACKENDS;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 
-/// A protocol, and a port if the Service leads to one. Of a Service without ports, which has protocol 0, only addresses are
-/// known.
+/// The protocol and, if there is one, the port of a Service's backends. A Service without ports has protocol 0, and
+/// only its backends' addresses are known.
 type Port = (u8, Option<u16>);
 
-/// What is known of Services.
+/// The known Service objects and their backends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Services {
     objects: BTreeMap<ObjectName, ServiceSpec>,
@@ -28,7 +28,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    /// Learns a Service, or that it is gone.
+    /// Adds or replaces a Service, or removes it if `spec` is `None`.
     pub(crate) fn put(&mut self, name: &ObjectName, spec: Option<ServiceSpec>) {
         match spec {
             Some(spec) => self.objects.insert(name.clone(), spec),
@@ -36,7 +36,7 @@ impl Services {
         };
     }
 
-    /// Learns the backends of a Service, or that they are not known any more.
+    /// Sets the backends of a Service. `None` means that they are no longer known.
     pub(crate) fn put_backends(&mut self, name: &ObjectName, backends: Option<Vec<Backend>>) {
         match backends {
             Some(backends) => self.backends.insert(name.clone(), backends),
@@ -44,7 +44,7 @@ impl Services {
         };
     }
 
-    /// The ports of a Service, with those who serve each.
+    /// Returns each target port of a Service, with a condition that matches the backends serving that port.
     pub(crate) fn servers(&self, name: &ObjectName) -> Vec<(Traffic, Remote)> {
         let at = |protocol, port: Ports| {
             let server = PortSet { any_of: Some(vec![port]), none_of: Vec::new() };
@@ -52,7 +52,7 @@ impl Services {
         };
         if self.backends.contains_key(name) {
             let of_port = |(protocol, port): Port| {
-                let is = Selector::Is(BACKENDS.into(), called(name, (protocol, port)));
+                let is = Selector::Is(BACKENDS.into(), backends_label(name, (protocol, port)));
                 let ports = port.map_or(Ports::ALL, |port| Ports::Range(port, port));
                 (at(protocol, ports), Remote { selector: Some(is), ..Remote::default() })
             };
@@ -64,7 +64,7 @@ impl Services {
         traffic.map(|traffic| (traffic, pods.clone())).collect()
     }
 
-    /// Those who serve any port of a Service.
+    /// Returns conditions that match the backends of a Service, on any port.
     pub(crate) fn members(&self, name: &ObjectName) -> Vec<Remote> {
         if self.backends.contains_key(name) {
             let any = Selector::StartsWith(BACKENDS.into(), format!("{name} "));
@@ -73,25 +73,26 @@ impl Services {
         self.pods(name).map(|(_, pods)| pods).into_iter().collect()
     }
 
-    /// The Service that has an address, and where it leads for TCP from this port.
-    pub(crate) fn at(&self, called: SocketAddr) -> Option<(&ObjectName, Ports)> {
-        let with_address = self.objects.iter().filter(|(_, spec)| spec.addresses.contains(&called.ip()));
+    /// Finds the Service with this address and TCP port. Returns its name and the target port.
+    pub(crate) fn at(&self, address: SocketAddr) -> Option<(&ObjectName, Ports)> {
+        let with_address = self.objects.iter().filter(|(_, spec)| spec.addresses.contains(&address.ip()));
         let mut all = with_address.flat_map(|(name, spec)| spec.ports.iter().map(move |port| (name, port)));
-        let is_called = |port: &ServicePort| port.protocol == Protocol::Tcp && port.port == called.port();
-        all.find(|(_, port)| is_called(port)).map(|(name, port)| (name, ports(&port.target)))
+        let is_match = |port: &ServicePort| port.protocol == Protocol::Tcp && port.port == address.port();
+        all.find(|(_, port)| is_match(port)).map(|(name, port)| (name, ports(&port.target)))
     }
 
-    /// The backends of a Service; None if they are not known, but by the pods that it selects.
+    /// Returns the backends of a Service, or `None` if they are unknown, in which case the Service's selector is used
+    /// instead.
     pub(crate) fn backends(&self, name: &ObjectName) -> Option<&[Backend]> {
         self.backends.get(name).map(Vec::as_slice)
     }
 
-    /// Whether the backends of any are known.
+    /// Returns true if the backends of at least one Service are known.
     pub(crate) fn has_backends(&self) -> bool {
         !self.backends.is_empty()
     }
 
-    /// The backends of a Service as network sets, one for each port.
+    /// Returns the backends of a Service as network sets, one per port.
     pub(crate) fn sets<K>(&self, name: &ObjectName) -> Vec<(SetKey<K>, NetworkSet)> {
         let set = |port: Port| {
             let is_at = |backend: &&Backend| (backend.protocol, backend.port) == port;
@@ -99,7 +100,7 @@ impl Services {
             let set = NetworkSet {
                 namespace: None,
                 labels: Arc::default(),
-                backends: Some(called(name, port)),
+                backends: Some(backends_label(name, port)),
                 ports: Vec::new(),
                 addresses: AddressRanges::of(at_port.map(|backend| Cidr::host(backend.address))),
             };
@@ -108,25 +109,26 @@ impl Services {
         self.ports(name).into_iter().map(set).collect()
     }
 
-    /// The ports that backends of a Service serve.
+    /// Returns the protocols and ports that a Service's backends serve.
     fn ports(&self, name: &ObjectName) -> BTreeSet<Port> {
         let backends = self.backends.get(name).into_iter().flatten();
         backends.map(|backend| (backend.protocol, backend.port)).collect()
     }
 
-    /// The pods that a Service selects, if it selects any.
+    /// Returns a Service's spec and a condition that matches its pods, or `None` if the Service has no selector.
     fn pods(&self, name: &ObjectName) -> Option<(&ServiceSpec, Remote)> {
         Some((self.objects.get(name)?, pods_with(self.selector(name)?)))
     }
 
-    /// Selects the same pods.
+    /// Returns a selector for a Service's pods, or `None` if the Service is unknown or has no selector.
     pub(crate) fn selector(&self, name: &ObjectName) -> Option<Selector> {
         let spec = self.objects.get(name).filter(|spec| !spec.selector.is_empty())?;
         Some(with_labels(&spec.selector, within(name.namespace.as_ref()?, Selector::All)))
     }
 }
 
-/// The value of the label of backends. Names have no blanks, so no Service is called as another one begins.
-fn called(service: &ObjectName, (protocol, port): Port) -> String {
+/// Returns the value of the [`BACKENDS`] label for one port of a Service. Names cannot contain spaces, so the prefix
+/// `"{service} "` matches only this Service.
+fn backends_label(service: &ObjectName, (protocol, port): Port) -> String {
     format!("{service} {protocol} {}", port.unwrap_or_default())
 }

@@ -1,80 +1,81 @@
-//! Things by small numbers that are given out anew once they are free.
+//! A slab: values indexed by small, reusable integers.
 
-/// What is at each number. A number is free, reserved, or has something.
+/// A vector of optional values. Each index is free, reserved, or occupied.
 #[derive(Debug, Clone)]
 pub(crate) struct Slab<T> {
-    all: Vec<Option<T>>,
+    values: Vec<Option<T>>,
     free: Vec<u32>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Slab { all: Vec::new(), free: Vec::new() }
+        Slab { values: Vec::new(), free: Vec::new() }
     }
 }
 
 impl<T> Slab<T> {
-    /// A number that nothing has.
+    /// Reserves and returns an unused index.
     pub(crate) fn reserve(&mut self) -> u32 {
         self.free.pop().unwrap_or_else(|| {
-            self.grow(self.all.len() + 1);
-            // There are fewer than 4 billion of anything.
-            u32::try_from(self.all.len() - 1).unwrap_or(u32::MAX)
+            self.grow(self.values.len() + 1);
+            // A slab never holds 2^32 values, so the conversion cannot fail in practice.
+            u32::try_from(self.values.len() - 1).unwrap_or(u32::MAX)
         })
     }
 
-    /// Takes what is there away, and gives the number back.
+    /// Removes and returns the value, and frees its index for reuse.
     pub(crate) fn release(&mut self, at: u32) -> Option<T> {
         self.free.push(at);
         self.take(at)
     }
 
-    /// Takes what is there away; the number stays reserved.
+    /// Removes and returns the value. The index stays reserved.
     pub(crate) fn take(&mut self, at: u32) -> Option<T> {
-        self.all.get_mut(index(at)).and_then(Option::take)
+        self.values.get_mut(index(at)).and_then(Option::take)
     }
 
-    /// Puts something there.
-    pub(crate) fn put(&mut self, at: u32, what: T) {
-        if let Some(place) = self.place(at) {
-            *place = Some(what);
+    /// Stores a value at an index, replacing any previous value.
+    pub(crate) fn put(&mut self, at: u32, value: T) {
+        if let Some(cell) = self.cell(at) {
+            *cell = Some(value);
         }
     }
 
     pub(crate) fn get(&self, at: u32) -> Option<&T> {
-        self.all.get(index(at)).and_then(Option::as_ref)
+        self.values.get(index(at)).and_then(Option::as_ref)
     }
 
     pub(crate) fn get_mut(&mut self, at: u32) -> Option<&mut T> {
-        self.all.get_mut(index(at)).and_then(Option::as_mut)
+        self.values.get_mut(index(at)).and_then(Option::as_mut)
     }
 
-    /// Everything there is, with its number.
+    /// Iterates over all values with their indexes.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        (0..).zip(&self.all).filter_map(|(at, what)| Some((at, what.as_ref()?)))
+        (0..).zip(&self.values).filter_map(|(at, value)| Some((at, value.as_ref()?)))
     }
 
-    fn place(&mut self, at: u32) -> Option<&mut Option<T>> {
+    fn cell(&mut self, at: u32) -> Option<&mut Option<T>> {
         self.grow(index(at).saturating_add(1));
-        self.all.get_mut(index(at))
+        self.values.get_mut(index(at))
     }
 
-    /// By an eighth, not twofold: there are many, and room that nothing has is memory.
+    /// Grows the capacity by an eighth instead of doubling it. Slabs hold many values, so spare capacity would waste
+    /// memory.
     fn grow(&mut self, needed: usize) {
-        let more = needed.saturating_sub(self.all.len());
-        if needed > self.all.capacity() {
-            self.all.reserve_exact(more.max(self.all.len() / 8).max(8));
+        let more = needed.saturating_sub(self.values.len());
+        if needed > self.values.capacity() {
+            self.values.reserve_exact(more.max(self.values.len() / 8).max(8));
         }
         if more > 0 {
-            self.all.resize_with(needed, || None);
+            self.values.resize_with(needed, || None);
         }
     }
 }
 
 impl<T: Default> Slab<T> {
-    /// What is there, or nothing of its kind put there.
+    /// Returns the value at an index, inserting the default value if there is none.
     pub(crate) fn or_default(&mut self, at: u32) -> Option<&mut T> {
-        self.place(at).map(|place| place.get_or_insert_default())
+        self.cell(at).map(|cell| cell.get_or_insert_default())
     }
 }
 
@@ -88,18 +89,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_given_out_anew_once_they_are_free() {
-        let mut places = Slab::default();
-        let numbers: Vec<u32> = (0..1000).map(|_| places.reserve()).collect();
+    fn released_indexes_are_reused() {
+        let mut slab = Slab::default();
+        let numbers: Vec<u32> = (0..1000).map(|_| slab.reserve()).collect();
         assert_eq!(numbers, (0..1000).collect::<Vec<_>>());
-        numbers.iter().for_each(|at| places.put(*at, *at));
-        assert!(places.all.capacity() <= 1000 + 1000 / 8 + 8, "{}", places.all.capacity());
-        assert_eq!(places.release(7), Some(7));
-        assert_eq!(places.get(7), None);
-        assert_eq!(places.reserve(), 7);
-        // Beyond the end.
-        *places.or_default(5000).unwrap() += 1;
-        assert_eq!((places.get(5000), places.get(4999)), (Some(&1), None));
-        assert_eq!(places.iter().count(), 1000);
+        numbers.iter().for_each(|at| slab.put(*at, *at));
+        assert!(slab.values.capacity() <= 1000 + 1000 / 8 + 8, "{}", slab.values.capacity());
+        assert_eq!(slab.release(7), Some(7));
+        assert_eq!(slab.get(7), None);
+        assert_eq!(slab.reserve(), 7);
+        // An index beyond the end grows the slab.
+        *slab.or_default(5000).unwrap() += 1;
+        assert_eq!((slab.get(5000), slab.get(4999)), (Some(&1), None));
+        assert_eq!(slab.iter().count(), 1000);
     }
 }

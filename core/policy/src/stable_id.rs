@@ -1,11 +1,13 @@
-//! Ids that name rows in the kernel by what they are, so that the next agent gives them the same names.
+//! Content-based IDs. Kernel objects are named after these IDs, so a restarted agent gives them the same names.
 
 use std::hash::{Hash, Hasher};
 
 use siphasher::sip::SipHasher13;
 
-/// Returns the id of a value: its hash (SipHash-1-3 with a zero key), or the next number where another value has that one.
-/// `has` tells whether an id belongs to this value; None if it is free.
+/// Returns the ID of a value: its hash (SipHash-1-3 with a zero key) or, after a collision, the next available number.
+///
+/// `has` returns `Some(true)` if an ID belongs to this value, `Some(false)` if it belongs to another, and `None` if it
+/// is free.
 pub(crate) fn assign(value: &impl Hash, has: impl Fn(u64) -> Option<bool>) -> u64 {
     let mut hasher = SipHasher13::new();
     value.hash(&mut hasher);
@@ -23,9 +25,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_with_one_hash_get_ids_of_their_own() {
+    fn colliding_values_get_distinct_ids() {
         let first = assign(&"a", |_| None);
-        // Another value has the id already, as if both had one hash.
+        // Simulate a hash collision: other values already have this ID and the next one.
         let taken = BTreeMap::from([(first, "b"), (first.wrapping_add(1), "c")]);
         let id = assign(&"a", |id| taken.get(&id).map(|value| *value == "a"));
         assert_eq!(id, first.wrapping_add(2));

@@ -1,4 +1,5 @@
-//! The rules about an endpoint, asked about one connection as they are written, without any index.
+//! Matches a single connection against individual rules, without the compiled tables. Used for explanations and for
+//! authorizing requests.
 
 use std::net::IpAddr;
 
@@ -11,125 +12,133 @@ use crate::index::Slot;
 use crate::occupant::Occupant;
 use crate::ports::names_for;
 
-/// An endpoint at one end of a connection, and one who may be at the other.
-pub(crate) struct Walk<'a, K> {
+/// Matches rules against one connection, from the viewpoint of the endpoint at one end and for one possible peer.
+pub(crate) struct RuleMatcher<'a, K> {
     pub(crate) engine: &'a Engine<K>,
     pub(crate) direction: Direction,
     pub(crate) slot: Slot,
     pub(crate) endpoint: &'a Endpoint,
-    /// Somebody asks about the calls that it receives.
-    pub(crate) is_asked: bool,
+    /// A sidecar or waypoint proxy checks the endpoint's incoming requests.
+    pub(crate) is_proxied: bool,
     flow: Flow,
     own: Occupant<'a>,
     other: Occupant<'a>,
 }
 
 impl<K: Key> Engine<K> {
-    /// Who is judged at an end of a connection: for each endpoint there is a walk for each who may be at the other end.
-    pub(crate) fn walks(&self, flow: &Flow, direction: Direction) -> Vec<Vec<Walk<'_, K>>> {
-        let (mine, _) = ends(flow, direction);
+    /// Returns the matchers for the client's end (egress) or the server's end (ingress) of a connection. The outer list
+    /// has one item per endpoint at that address, and the inner list one per possible peer.
+    pub(crate) fn matchers(&self, flow: &Flow, direction: Direction) -> Vec<Vec<RuleMatcher<'_, K>>> {
+        let (own_address, _) = ends(flow, direction);
         let mut all = Vec::new();
-        for (slot, endpoint) in self.judged_at(mine) {
-            let own = self.occupant(mine, (!endpoint.is_host()).then_some(slot));
-            all.push(self.walks_of((slot, endpoint), &own, flow, direction));
+        for (slot, endpoint) in self.endpoints_to_evaluate(own_address) {
+            let own = self.occupant(own_address, (!endpoint.is_host()).then_some(slot));
+            all.push(self.matchers_for((slot, endpoint), &own, flow, direction));
         }
         all
     }
 
-    /// The same of a host endpoint that a connection passes, whoever is at its ends.
-    pub(crate) fn passing_walks(&self, host: &K, flow: &Flow, direction: Direction) -> Vec<Walk<'_, K>> {
-        let (mine, _) = ends(flow, direction);
-        let judged = self.with_slot(host).zip(self.occupants(mine).into_iter().next());
-        judged.map(|(judged, own)| self.walks_of(judged, &own, flow, direction)).unwrap_or_default()
+    /// Returns one matcher per possible peer for a host endpoint that the connection passes through. The host endpoint
+    /// does not have to be an end of the connection.
+    pub(crate) fn transit_matchers(
+        &self,
+        host: &K,
+        flow: &Flow,
+        direction: Direction,
+    ) -> Vec<RuleMatcher<'_, K>> {
+        let (own_address, _) = ends(flow, direction);
+        let endpoint = self.with_slot(host).zip(self.occupants(own_address).into_iter().next());
+        endpoint.map(|(endpoint, own)| self.matchers_for(endpoint, &own, flow, direction)).unwrap_or_default()
     }
 
-    fn walks_of<'a>(
+    fn matchers_for<'a>(
         &'a self,
         (slot, endpoint): (Slot, &'a Endpoint),
         own: &Occupant<'a>,
         flow: &Flow,
         direction: Direction,
-    ) -> Vec<Walk<'a, K>> {
-        let is_asked = direction == Direction::Ingress && self.mesh_role(endpoint).is_asked();
+    ) -> Vec<RuleMatcher<'a, K>> {
+        let is_proxied = direction == Direction::Ingress && self.mesh_role(endpoint).is_asked();
         let (_, other) = ends(flow, direction);
-        let walk = |other| Walk {
+        let matcher = |other| RuleMatcher {
             engine: self,
             direction,
             slot,
             endpoint,
-            is_asked,
+            is_proxied,
             flow: *flow,
             own: own.clone(),
             other,
         };
-        self.occupants(other).into_iter().map(walk).collect()
+        self.occupants(other).into_iter().map(matcher).collect()
     }
 
-    /// Who is judged at an address: the pods that have it, and one host endpoint.
-    fn judged_at(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
+    /// Returns the endpoints whose policies apply at an address: the pods that claim it, and at most one host endpoint.
+    fn endpoints_to_evaluate(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
         let pods = self.at(address).filter(|(_, endpoint)| !endpoint.is_host());
-        pods.chain(self.judging_host(address))
+        pods.chain(self.enforcing_host(address))
     }
 }
 
-impl<'a, K: Key> Walk<'a, K> {
-    /// The first answer to the connection, as a packet by itself; None if nobody answers such messages.
-    pub(crate) fn answer(&self) -> Option<Walk<'a, K>> {
+impl<'a, K: Key> RuleMatcher<'a, K> {
+    /// Returns a matcher for the connection's first reply packet, or `None` for ICMP messages that have no reply.
+    pub(crate) fn reply(&self) -> Option<RuleMatcher<'a, K>> {
         let Flow { client, server, protocol, port, client_port } = self.flow;
         // Echo requests and their replies (RFC 792, RFC 4443).
-        let answered = match (protocol, port >> 8) {
+        let reply_port = match (protocol, port >> 8) {
             (1, 8) => 0,
             (58, 128) => 129 << 8,
             (1 | 58, _) => return None,
             _ => client_port,
         };
-        let flow = Flow { client: server, server: client, protocol, port: answered, client_port: port };
+        let flow = Flow { client: server, server: client, protocol, port: reply_port, client_port: port };
         let direction = of_answers(self.direction);
-        Some(Walk { direction, flow, own: self.own.clone(), other: self.other.clone(), ..*self })
+        Some(RuleMatcher { direction, flow, own: self.own.clone(), other: self.other.clone(), ..*self })
     }
 
-    /// Whether the kernel takes an answer without a known connection for the beginning of one. It does not of TCP, SCTP and ICMP
-    /// (`nf_conntrack_proto_tcp.c` and its like).
-    pub(crate) fn may_begin(&self) -> bool {
+    /// Returns true if conntrack treats a reply to an untracked connection as the start of a new connection. It does
+    /// not for TCP, SCTP and ICMP (`nf_conntrack_proto_tcp.c` and the corresponding files for the other protocols).
+    pub(crate) fn reply_starts_connection(&self) -> bool {
         ![1, 6, 58, 132].contains(&self.flow.protocol)
     }
 
-    /// Whether the connection is all that a rule asks for, as far as it can be known without its calls.
-    pub(crate) fn concerns(&self, rule: &Rule) -> bool {
-        let everybody = [Remote::default()];
-        let remotes = rule.remotes.as_deref().unwrap_or(&everybody);
+    /// Returns true if the connection matches the rule, ignoring conditions on the request and the certificate.
+    pub(crate) fn matches_connection(&self, rule: &Rule) -> bool {
+        let any_peer = [Remote::default()];
+        let remotes = rule.remotes.as_deref().unwrap_or(&any_peer);
         rule.family.is_none_or(|family| family == Family::of(self.flow.client))
             && rule.not_protocol != Some(self.flow.protocol)
             && rule.own.as_ref().is_none_or(|own| self.own.is(own))
-            && remotes.iter().any(|remote| self.other.is(remote) && self.has_ports(rule, remote))
+            && remotes.iter().any(|remote| self.other.is(remote) && self.matches_ports(rule, remote))
     }
 
-    /// Whether a rule may be about other ports of the client than this one.
-    pub(crate) fn asks_client_port(&self, rule: &Rule) -> bool {
+    /// Returns true if the rule restricts the client port for this connection's protocol.
+    pub(crate) fn restricts_client_port(&self, rule: &Rule) -> bool {
         let mut traffic = rule.traffic.iter().flatten();
         traffic.any(|traffic| traffic.protocol == self.flow.protocol && traffic.client != PortSet::default())
     }
 
-    /// Whether the ports are some of a rule's, with the names that this remote has for them.
-    fn has_ports(&self, rule: &Rule, remote: &Remote) -> bool {
+    /// Returns true if the connection's protocol and ports match the rule. The peer's named ports count only if the
+    /// peer matches the selector in `remote`.
+    fn matches_ports(&self, rule: &Rule, remote: &Remote) -> bool {
         let Flow { protocol, port, client_port, .. } = self.flow;
-        let has_labels = self.engine.has_labels_of(self.slot, rule);
+        let has_labels = self.engine.matches_own_selector(self.slot, rule);
         let own = |port| names_for(self.endpoint.ports.iter().filter(|_| has_labels), protocol, port);
         let other = |port| names_for(self.other.callers(remote).flatten(), protocol, port);
         let (of_server, of_client) = match self.direction {
             Direction::Ingress => (own(port), other(client_port)),
             Direction::Egress => (other(port), own(client_port)),
         };
-        let is_one = |traffic: &Traffic| {
+        let matches = |traffic: &Traffic| {
             traffic.protocol == protocol
                 && traffic.server.has(port, &of_server)
                 && traffic.client.has(client_port, &of_client)
         };
-        rule.traffic.as_ref().is_none_or(|traffic| traffic.iter().any(is_one))
+        rule.traffic.as_ref().is_none_or(|traffic| traffic.iter().any(matches))
     }
 }
 
-/// The address at the end that is judged in a direction, and that of the other.
+/// Returns the address of the endpoint that is evaluated in this direction, followed by the peer's address.
 fn ends(flow: &Flow, direction: Direction) -> (IpAddr, IpAddr) {
     match direction {
         Direction::Egress => (flow.client, flow.server),
@@ -137,7 +146,7 @@ fn ends(flow: &Flow, direction: Direction) -> (IpAddr, IpAddr) {
     }
 }
 
-/// The direction of answers, where each packet is judged by itself.
+/// Returns the direction of reply packets, for stages that evaluate each packet on its own.
 pub(crate) fn of_answers(direction: Direction) -> Direction {
     match direction {
         Direction::Ingress => Direction::Egress,

@@ -1,5 +1,5 @@
-//! Waypoints: gateways of a mesh that calls to pods go through. Pods say by labels which one that is (Istio, "Configure waypoint
-//! proxies").
+//! Istio waypoints: the L7 proxies through which requests reach pods in ambient mode. Labels on a pod or its namespace
+//! name the waypoint to use (Istio, "Configure waypoint proxies").
 
 use std::collections::BTreeSet;
 
@@ -12,50 +12,51 @@ use crate::form::{Action, Kind, Policy, PolicyId, PortSet, Ports, Remote, Rule, 
 use crate::kubernetes::{pods_with, within};
 use crate::labels::{LabelMap, NAMESPACE, NAMESPACE_PREFIX};
 
-/// The name that stands for no waypoint.
+/// The label value that opts a pod out of using a waypoint.
 const NONE: &str = "none";
 
-/// The waypoint that calls to a pod go through, by its labels or else by those of its namespace. Pods of waypoints have none.
+/// Returns the waypoint that a pod uses, from the pod's labels or else its namespace's. A waypoint's own pods use none.
 pub(crate) fn used_by(own: &Labels, namespace: &Name, of_namespace: Option<&LabelMap>) -> Option<ObjectName> {
-    if is_of_waypoint(own) {
+    if is_waypoint_pod(own) {
         return None;
     }
     let own = |key: &str| own.get(key).map(LabelValue::as_str);
     let inherited = |key: &str| of_namespace.and_then(|labels| labels.get(key)).map(String::as_str);
-    let (name, home) = match own(USE_WAYPOINT) {
+    let (name, waypoint_namespace) = match own(USE_WAYPOINT) {
         Some(name) => (name, own(WAYPOINT_NAMESPACE)),
         None => (inherited(USE_WAYPOINT)?, inherited(WAYPOINT_NAMESPACE)),
     };
     let name = Some(name).filter(|name| *name != NONE)?.parse().ok()?;
-    let namespace = home.map_or_else(|| Some(namespace.clone()), |home| home.parse().ok())?;
+    let namespace = waypoint_namespace.map_or_else(|| Some(namespace.clone()), |text| text.parse().ok())?;
     Some(ObjectName { namespace: Some(namespace), name })
 }
 
-/// Whether a pod belongs to a waypoint itself.
-pub(crate) fn is_of_waypoint(own: &Labels) -> bool {
+/// Returns true if the labels mark the pod as an instance of a waypoint proxy.
+pub(crate) fn is_waypoint_pod(own: &Labels) -> bool {
     let (key, controller) = MANAGED;
     own.get(key).is_some_and(|value| value.as_str() == controller)
 }
 
-/// The waypoint that it belongs to.
+/// Returns the name of the waypoint Gateway that this pod is an instance of, if any.
 pub(crate) fn gateway_of(own: &Labels, namespace: &Name) -> Option<ObjectName> {
-    let name = own.get(GATEWAY_NAME).filter(|_| is_of_waypoint(own))?.as_str().parse().ok()?;
+    let name = own.get(GATEWAY_NAME).filter(|_| is_waypoint_pod(own))?.as_str().parse().ok()?;
     Some(ObjectName { namespace: Some(namespace.clone()), name })
 }
 
-/// Whether labels of a namespace name another waypoint than before.
-pub(crate) fn differs(before: Option<&LabelMap>, now: Option<&LabelMap>) -> bool {
+/// Returns true if the labels that select a namespace's waypoint have changed.
+pub(crate) fn waypoint_changed(before: Option<&LabelMap>, now: Option<&LabelMap>) -> bool {
     let named = |labels: Option<&LabelMap>, key: &str| labels.and_then(|labels| labels.get(key)).cloned();
     [USE_WAYPOINT, WAYPOINT_NAMESPACE].iter().any(|key| named(before, key) != named(now, key))
 }
 
-/// Selects the pods that use a waypoint of this namespace, as [`used_by`] finds them.
+/// Returns a selector for the pods that use the waypoint `namespace/gateway`. It must agree with [`used_by`].
 pub(crate) fn users(namespace: &Name, gateway: &Name) -> Selector {
     let named_by = |prefix: &str| {
-        let [name, home] = [USE_WAYPOINT, WAYPOINT_NAMESPACE].map(|key| format!("{prefix}{key}"));
-        let is_in = Selector::Is(home.clone(), namespace.to_string());
-        let without_home = within(namespace, Selector::Not(Box::new(Selector::Has(home))));
-        Selector::Is(name, gateway.to_string()).and(Selector::Or(vec![is_in, without_home]))
+        let [name, waypoint_namespace] =
+            [USE_WAYPOINT, WAYPOINT_NAMESPACE].map(|key| format!("{prefix}{key}"));
+        let is_in = Selector::Is(waypoint_namespace.clone(), namespace.to_string());
+        let in_same_namespace = within(namespace, Selector::Not(Box::new(Selector::Has(waypoint_namespace))));
+        Selector::Is(name, gateway.to_string()).and(Selector::Or(vec![is_in, in_same_namespace]))
     };
     let own = Selector::Has(USE_WAYPOINT.into());
     let inherited = Selector::Not(Box::new(own)).and(named_by(NAMESPACE_PREFIX));
@@ -63,21 +64,23 @@ pub(crate) fn users(namespace: &Name, gateway: &Name) -> Selector {
     Selector::Has(NAMESPACE.into()).and(is_user).and(of_none())
 }
 
-/// Selects what belongs to no waypoint.
+/// Returns a selector that excludes the pods of waypoint proxies.
 pub(crate) fn of_none() -> Selector {
     let (key, controller) = MANAGED;
     Selector::IsNot(key.into(), controller.into())
 }
 
-/// Tunnels to pods, by which calls come from waypoints.
+/// Returns a match for the HBONE port, on which waypoints open tunnels to pods.
 pub(crate) fn tunnels() -> Traffic {
     let server = PortSet { any_of: Some(vec![Ports::Range(HBONE, HBONE)]), none_of: Vec::new() };
     Traffic { protocol: TCP, server, client: PortSet::default() }
 }
 
-/// What a tier says of pods that use a waypoint. [`Tier::WAYPOINT`] is for those with rules that ask about calls: the waypoint
-/// asks about each, and whoever went around it would be asked about by nobody. Istio's tiers only let it pass, as it has judged
-/// by their policies itself.
+/// Generates the ingress policy in `tier` for pods that use the waypoint `gateway`.
+///
+/// In [`Tier::WAYPOINT`], which is used if a pod's rules match on HTTP requests, the policy allows tunnels only from
+/// the waypoint. A client that bypassed the waypoint would skip the request checks. In Istio's tiers, the policy passes
+/// the waypoint's tunnels on to the next tier, because the waypoint has already enforced Istio's policies.
 pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
     let ObjectName { namespace, name } = gateway.clone();
     let (key, controller) = MANAGED;
@@ -87,14 +90,14 @@ pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
         Some(namespace) => within(namespace, is_of_gateway),
         None => is_of_gateway,
     };
-    let about = |number, action, remotes: Option<Vec<Remote>>| Rule {
+    let tunnel_rule = |number, action, remotes: Option<Vec<Remote>>| Rule {
         traffic: Some(vec![tunnels()]),
         remotes,
         ..Rule::new(number, action)
     };
-    let from_gateway = |action| about(0, action, Some(vec![pods_with(pods)]));
+    let from_gateway = |action| tunnel_rule(0, action, Some(vec![pods_with(pods)]));
     let rules = match tier {
-        Tier::WAYPOINT => vec![from_gateway(Action::Allow), about(1, Action::Deny, None)],
+        Tier::WAYPOINT => vec![from_gateway(Action::Allow), tunnel_rule(1, Action::Deny, None)],
         _ => vec![from_gateway(Action::Pass)],
     };
     Policy {
@@ -155,7 +158,7 @@ mod tests {
                 assert_eq!(is_selected, used.as_ref() == Some(&gateway), "{gateway} {own:?} {inherited:?}");
             }
         }
-        assert!(differs(None, Some(&texts(&[(USE_WAYPOINT, "w")]))));
-        assert!(!differs(None, Some(&BTreeMap::new())));
+        assert!(waypoint_changed(None, Some(&texts(&[(USE_WAYPOINT, "w")]))));
+        assert!(!waypoint_changed(None, Some(&BTreeMap::new())));
     }
 }

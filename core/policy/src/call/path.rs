@@ -1,40 +1,44 @@
-//! Paths of requests, however a client writes them: servers decode and resolve them in different ways, and a rule must not read
-//! one otherwise than the server does.
+//! Normalizes HTTP request paths. Servers decode and resolve paths in different ways, so this module lists the possible
+//! interpretations. Otherwise a client could bypass a rule with a path that the server reads differently.
 
-/// Escapes that a second decoding would turn into something that changes the path: `.`, `/`, `\` and `%`.
+/// Escapes that would change the path's structure if a server decoded it a second time: `.`, `/`, `\` and `%`.
 const STILL_ENCODED: [&str; 4] = ["%2e", "%2f", "%5c", "%25"];
 
-/// Escapes of `/` and `\`.
+/// Percent-encoded forms of `/` and `\`.
 const SLASHES: [&str; 4] = ["%2f", "%2F", "%5c", "%5C"];
 
-/// Returns what servers may make of a path, without query, escapes, parameters and segments that say nothing. Some take an encoded
-/// slash for one, others for a part of its segment. None if the path may mean still more, or leads back to its root.
-pub(super) fn readings(path: &str) -> Option<Vec<String>> {
+/// Returns the ways in which servers may interpret a path: percent-decoded, and without the query, `;` parameters, and
+/// empty or `.` segments. Some servers treat an encoded slash as a separator, others as part of the segment.
+///
+/// Returns `None` if the path is malformed, could have further meanings (double encoding, a NUL byte), or uses `..` to
+/// return to the root.
+pub(super) fn interpretations(path: &str) -> Option<Vec<String>> {
     let path = path.split(['?', '#']).next().filter(|path| path.starts_with('/'))?;
-    let divided = decoded(path)?;
-    let in_lower_case = divided.to_ascii_lowercase();
-    if divided.contains('\0') || STILL_ENCODED.iter().any(|escape| in_lower_case.contains(escape)) {
+    let fully_decoded = decoded(path)?;
+    let in_lower_case = fully_decoded.to_ascii_lowercase();
+    if fully_decoded.contains('\0') || STILL_ENCODED.iter().any(|escape| in_lower_case.contains(escape)) {
         return None;
     }
-    let mut readings = Vec::from(resolutions(&divided)?);
-    readings.extend(resolutions(&decoded_in_segments(path)?)?);
-    readings.dedup();
-    Some(readings)
+    let mut interpretations = Vec::from(resolutions(&fully_decoded)?);
+    interpretations.extend(resolutions(&decoded_in_segments(path)?)?);
+    interpretations.dedup();
+    Some(interpretations)
 }
 
-/// Returns a decoded path with `..` resolved (RFC 3986, section 5.2.4), and as it is for servers that go by how it begins.
+/// Returns two forms of a decoded path: with `..` resolved (RFC 3986, section 5.2.4), and with `..` kept, for servers
+/// that route by the path's prefix.
 fn resolutions(path: &str) -> Option<[String; 2]> {
     let (mut resolved, mut written) = (Vec::new(), Vec::new());
     let mut end = "";
     for segment in path.split(['/', '\\']) {
-        // Servers of Java take what follows on a `;` as parameters (RFC 3986, section 3.3), so that `..;` is `..` there.
+        // Java servers treat the text after `;` as parameters (RFC 3986, section 3.3), so they read `..;` as `..`.
         let segment = segment.split(';').next().unwrap_or_default();
         end = if ["", ".", ".."].contains(&segment) { "/" } else { "" };
         match segment {
             "" | "." => continue,
             ".." => {
                 resolved.pop();
-                // A path that leads back to its root only means to hide where it goes from there.
+                // Reject a path that climbs back to the root: the only purpose of that is to hide the real target.
                 resolved.last()?;
             }
             name => resolved.push(name),
@@ -48,12 +52,12 @@ fn resolutions(path: &str) -> Option<[String; 2]> {
     Some([whole(&resolved), whole(&written)])
 }
 
-/// Resolves percent escapes once, but leaves `%2f` for slashes and backslashes.
+/// Percent-decodes once, but keeps encoded slashes and backslashes as `%2f`.
 pub(super) fn decoded_in_segments(text: &str) -> Option<String> {
     decoded(&SLASHES.into_iter().fold(text.to_owned(), |text, slash| text.replace(slash, "%252f")))
 }
 
-/// Resolves percent escapes once; None if one is broken, or if the result is no text.
+/// Percent-decodes once. Returns `None` if an escape is malformed or the result is not UTF-8.
 pub(super) fn decoded(text: &str) -> Option<String> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut decoded = Vec::with_capacity(text.len());

@@ -1,50 +1,53 @@
-//! Identities of pods, and all identities in use.
+//! Computes and caches the identities of pods, and keeps reference counts for all identities.
 
 use std::collections::BTreeSet;
 
 use tartan_model::Family;
 
 use super::{
-    Changes, Engine, Identity, IdentityId, Key, Likeness, MeshRole, PeerSetId, PortClass, either_way,
+    Changes, Engine, Identity, IdentityId, Key, Likeness, MeshRole, PeerSetId, PortClass,
+    with_optimistic_tiers,
 };
-use crate::definition::Definition;
+use crate::definition::PeerSetDefinition;
 use crate::form::{Direction, Policy, Rule, Stage};
-use crate::identity::{self, Applies, IdentityPart, Own, Whose};
+use crate::identity::{self, Applies, IdentityContext, IdentityDefinition, OwnMatch};
 use crate::index::{SelectorId, Slot};
 use crate::occupant::Occupant;
 use crate::stable_id;
 
-/// The most policies that a word about an identity names.
-const NAMED: usize = 3;
-/// How many identities that were found are kept beside those in use.
-const MOST_FOUND: usize = 1024;
+/// Maximum number of policy names in an identity's description.
+const MAX_DESCRIBED_POLICIES: usize = 3;
+/// The identity cache is cleared when it exceeds twice the number of identities in use by more than this many entries.
+const IDENTITY_CACHE_SLACK: usize = 1024;
 
 impl<K: Key> Engine<K> {
-    /// Finds the identities of endpoints anew. Of those on other nodes is judged what they receive from here: this node
-    /// knows its own endpoints before those nodes do.
-    pub(super) fn identify(&mut self, slots: BTreeSet<Slot>, changes: &mut Changes<K>) {
-        if self.found.len() > MOST_FOUND + 2 * self.identities.len() {
-            self.found.clear();
+    /// Recomputes the identities of these endpoints.
+    ///
+    /// Pods on other nodes also get an ingress identity, so that this node can evaluate the traffic that its own pods
+    /// send to them. This node knows about its own pods before the other nodes do.
+    pub(super) fn update_identities(&mut self, slots: BTreeSet<Slot>, changes: &mut Changes<K>) {
+        if self.identity_cache.len() > IDENTITY_CACHE_SLACK + 2 * self.identities.len() {
+            self.identity_cache.clear();
         }
         for slot in slots {
-            let Some(known) = self.endpoints.get(slot) else { continue };
-            if known.endpoint.is_host() {
-                self.identify_host(slot, changes);
+            let Some(entry) = self.endpoints.get(slot) else { continue };
+            if entry.endpoint.is_host() {
+                self.update_host_identities(slot, changes);
                 continue;
             }
-            let before = known.identities;
-            let (key, is_remote) = (known.key.clone(), !known.endpoint.local);
+            let before = entry.identities;
+            let (key, is_remote) = (entry.key.clone(), !entry.endpoint.local);
             let is_in_segment = |address| self.segment.iter().any(|range| range.contains(address));
-            let is_in_segment = known.endpoint.addresses.iter().copied().any(is_in_segment);
+            let is_in_segment = entry.endpoint.addresses.iter().copied().any(is_in_segment);
             let now = Direction::ALL.map(|direction| {
-                let judges = !is_remote || is_in_segment || direction == Direction::Ingress;
-                judges.then(|| self.acquire_identity(slot, direction, changes)).flatten()
+                let is_evaluated = !is_remote || is_in_segment || direction == Direction::Ingress;
+                is_evaluated.then(|| self.acquire_identity(slot, direction, changes)).flatten()
             });
             for id in before.into_iter().flatten() {
                 self.release_identity(id, changes);
             }
-            if let Some(known) = self.endpoints.get_mut(slot) {
-                known.identities = now;
+            if let Some(entry) = self.endpoints.get_mut(slot) {
+                entry.identities = now;
             }
             if before != now && is_remote {
                 changes.remote_pods.extend(self.addresses(slot));
@@ -60,8 +63,8 @@ impl<K: Key> Engine<K> {
         direction: Direction,
         changes: &mut Changes<K>,
     ) -> Option<IdentityId> {
-        let likeness = self.likeness(slot, direction)?;
-        match self.found.get(&likeness) {
+        let cache_key = self.likeness(slot, direction)?;
+        match self.identity_cache.get(&cache_key) {
             Some(None) => return None,
             Some(Some(id)) if self.identities.contains_key(id) => {
                 self.identities.entry(*id).and_modify(|(_, users)| *users += 1);
@@ -69,27 +72,28 @@ impl<K: Key> Engine<K> {
             }
             _ => {}
         }
-        let Likeness { is_remote, is_asked, .. } = likeness;
-        let ports = likeness.ports.clone();
-        let whose = Whose { direction, stage: Stage::Local, ports: &ports, is_remote, is_asked };
-        let Some((part, about)) = self.part_of_pod(slot, whose) else {
-            self.found.insert(likeness, None);
+        let Likeness { is_remote, is_proxied, .. } = cache_key;
+        let ports = cache_key.ports.clone();
+        let context =
+            IdentityContext { direction, stage: Stage::Local, ports: &ports, is_remote, is_proxied };
+        let Some((definition, about)) = self.define_pod_identity(slot, context) else {
+            self.identity_cache.insert(cache_key, None);
             return None;
         };
-        let id = self.acquire_part(whose, part, about, changes);
-        self.found.insert(likeness, Some(id));
+        let id = self.acquire_by_definition(context, definition, about, changes);
+        self.identity_cache.insert(cache_key, Some(id));
         Some(id)
     }
 
-    /// What policies tell a pod by in a direction; None if none is about it.
+    /// Returns a pod's key in the identity cache, or `None` if no policy selects the pod.
     pub(crate) fn likeness(&self, slot: Slot, direction: Direction) -> Option<Likeness> {
-        let selectors = self.index.picked_by(slot).filter(|id| self.subjects.get(*id).is_some());
+        let selectors = self.index.matched_by(slot).filter(|id| self.policies_by_selector.get(*id).is_some());
         let selectors: Vec<SelectorId> = selectors.collect();
         if selectors.is_empty() {
             return None;
         }
         let endpoint = &self.endpoints.get(slot)?.endpoint;
-        let conditions = self.own_conditions(slot, direction, &selectors);
+        let conditions = self.check_own_conditions(slot, direction, &selectors);
         let role = match direction {
             Direction::Ingress => self.mesh_role(endpoint),
             Direction::Egress => MeshRole::default(),
@@ -97,7 +101,7 @@ impl<K: Key> Engine<K> {
         Some(Likeness {
             direction,
             is_remote: !endpoint.local,
-            is_asked: role.has_proxy,
+            is_proxied: role.has_proxy,
             waypoint: role.waypoint,
             selectors,
             ports: endpoint.ports.clone(),
@@ -105,29 +109,39 @@ impl<K: Key> Engine<K> {
         })
     }
 
-    /// What the policies about a pod come to, and a word about them; None if there are none.
-    fn part_of_pod(&self, slot: Slot, whose: Whose<'_>) -> Option<(IdentityPart, String)> {
-        let Whose { direction, is_asked, .. } = whose;
+    /// Compiles the policies that apply to a pod. Returns the identity's definition and description, or `None` if no
+    /// policy applies.
+    fn define_pod_identity(
+        &self,
+        slot: Slot,
+        context: IdentityContext<'_>,
+    ) -> Option<(IdentityDefinition, String)> {
+        let IdentityContext { direction, is_proxied, .. } = context;
         let mut policies = self.policies_of_pod(slot, direction);
         if policies.is_empty() {
             return None;
         }
-        if is_asked {
-            policies = either_way(&policies, direction);
+        if is_proxied {
+            policies = with_optimistic_tiers(&policies, direction);
         }
         let policies: Vec<&Policy> = policies.iter().map(|policy| &**policy).collect();
         let occupants = self.occupants_of(slot);
-        let of_own = |rule: &Rule| self.of_own(slot, &occupants, rule);
-        Some((identity::identity(whose, &policies, &of_own, &self.ports), about(&policies)))
+        let own_match = |rule: &Rule| self.own_match(slot, &occupants, rule);
+        Some((identity::identity(context, &policies, &own_match, &self.ports), describe_policies(&policies)))
     }
 
-    /// What of the conditions holds that rules about a pod have for the pod itself, in the order of policies.
-    fn own_conditions(&self, slot: Slot, direction: Direction, selectors: &[SelectorId]) -> Vec<Own> {
-        if self.own.policies.is_empty() {
+    /// Checks every rule that has a condition on the pod itself, and returns the results in a stable order.
+    fn check_own_conditions(
+        &self,
+        slot: Slot,
+        direction: Direction,
+        selectors: &[SelectorId],
+    ) -> Vec<OwnMatch> {
+        if self.own_conditions.policies.is_empty() {
             return Vec::new();
         }
-        let ids = selectors.iter().filter_map(|id| self.subjects.get(*id)).flatten();
-        let ids = ids.filter(|id| self.own.policies.contains(*id));
+        let ids = selectors.iter().filter_map(|id| self.policies_by_selector.get(*id)).flatten();
+        let ids = ids.filter(|id| self.own_conditions.policies.contains(*id));
         let policies = ids.filter_map(|id| self.policies.get(id));
         let rules = policies.filter_map(|policy| policy.rules(direction)).flatten();
         let mut rules = rules.filter(|rule| rule.own.is_some()).peekable();
@@ -135,58 +149,59 @@ impl<K: Key> Engine<K> {
             return Vec::new();
         }
         let occupants = self.occupants_of(slot);
-        rules.map(|rule| self.of_own(slot, &occupants, rule)).collect()
+        rules.map(|rule| self.own_match(slot, &occupants, rule)).collect()
     }
 
-    fn of_own(&self, slot: Slot, occupants: &[Occupant<'_>], rule: &Rule) -> Own {
-        Own { applies: applies(occupants, rule), has_labels: self.has_labels_of(slot, rule) }
+    fn own_match(&self, slot: Slot, occupants: &[Occupant<'_>], rule: &Rule) -> OwnMatch {
+        OwnMatch { applies: applies(occupants, rule), has_labels: self.matches_own_selector(slot, rule) }
     }
 
-    /// Uses an identity once more.
-    pub(super) fn acquire_part(
+    /// Takes a reference to the identity with this definition, creating the identity and its peer sets if needed.
+    pub(super) fn acquire_by_definition(
         &mut self,
-        whose: Whose<'_>,
-        part: IdentityPart,
+        context: IdentityContext<'_>,
+        definition: IdentityDefinition,
         about: String,
         changes: &mut Changes<K>,
     ) -> IdentityId {
-        let Whose { direction, stage, is_remote, .. } = whose;
-        let id = stable_id::assign(&(direction, stage, &part, &about), |id| {
-            let (found, _) = self.identities.get(&id)?;
-            let is_same = (found.direction, found.stage, &found.about) == (direction, stage, &about);
-            Some(is_same && self.is_made_of(found, &part))
+        let IdentityContext { direction, stage, is_remote, .. } = context;
+        let id = stable_id::assign(&(direction, stage, &definition, &about), |id| {
+            let (existing, _) = self.identities.get(&id)?;
+            let is_same = (existing.direction, existing.stage, &existing.about) == (direction, stage, &about);
+            Some(is_same && self.matches_definition(existing, &definition))
         });
         if let Some((_, users)) = self.identities.get_mut(&id) {
             *users += 1;
             return id;
         }
-        let IdentityPart { classes, otherwise, too_much } = part;
+        let IdentityDefinition { classes, otherwise, exceeds_limit } = definition;
         let otherwise = self.acquire_peer_set(otherwise, changes);
         let classes = classes.into_iter().map(|class| {
-            let identity::ClassPart { protocol, first, last, clients, remotes } = class;
-            let peers = self.acquire_peer_set(remotes, changes);
+            let identity::PortClassDefinition { protocol, first, last, clients, peer_set } = class;
+            let peers = self.acquire_peer_set(peer_set, changes);
             PortClass { protocol, first, last, clients, peers }
         });
         let classes = classes.collect();
-        let identity = Identity { direction, stage, classes, otherwise, about, is_remote, too_much };
+        let identity =
+            Identity { direction, stage, classes, otherwise, about, is_remote, too_much: exceeds_limit };
         self.identities.insert(id, (identity, 1));
         changes.identities.insert(id);
         id
     }
 
-    /// Whether an identity has the port classes and peer sets of a part.
-    fn is_made_of(&self, identity: &Identity, part: &IdentityPart) -> bool {
-        let is = |id: PeerSetId, definition: &Definition| {
-            self.peer_sets.get(&id).is_some_and(|set| set.definition == *definition)
+    /// Returns true if an existing identity has the same port classes and peer sets as the definition.
+    fn matches_definition(&self, identity: &Identity, definition: &IdentityDefinition) -> bool {
+        let is = |id: PeerSetId, expected: &PeerSetDefinition| {
+            self.peer_sets.get(&id).is_some_and(|set| set.definition == *expected)
         };
-        let classes = || identity.classes.iter().zip(&part.classes);
-        identity.too_much == part.too_much
-            && identity.classes.len() == part.classes.len()
-            && is(identity.otherwise, &part.otherwise)
+        let classes = || identity.classes.iter().zip(&definition.classes);
+        identity.too_much == definition.exceeds_limit
+            && identity.classes.len() == definition.classes.len()
+            && is(identity.otherwise, &definition.otherwise)
             && classes().all(|(own, class)| {
                 (own.protocol, own.first, own.last) == (class.protocol, class.first, class.last)
                     && own.clients == class.clients
-                    && is(own.peers, &class.remotes)
+                    && is(own.peers, &class.peer_set)
             })
     }
 
@@ -204,20 +219,21 @@ impl<K: Key> Engine<K> {
         }
     }
 
-    /// An endpoint as it is at each of its addresses.
+    /// Returns an [`Occupant`] for each of the endpoint's addresses.
     fn occupants_of(&self, slot: Slot) -> Vec<Occupant<'_>> {
         self.addresses(slot).into_iter().map(|address| self.occupant(address, Some(slot))).collect()
     }
 }
 
-/// For which connections of a pod a rule holds. Without an address of a family it does not matter there.
+/// Returns the address families for which a rule's condition on the pod itself holds. If the pod has addresses of only
+/// one family, the result for that family is used for both.
 fn applies(occupants: &[Occupant<'_>], rule: &Rule) -> Applies {
     let Some(own) = &rule.own else { return Applies::Always };
-    let fits = |family: Family| {
+    let matches = |family: Family| {
         let mut of_family = occupants.iter().filter(|one| Family::of(one.address) == family);
         of_family.next().map(|one| one.is(own))
     };
-    let [v4, v6] = Family::ALL.map(fits);
+    let [v4, v6] = Family::ALL.map(matches);
     match (v4.or(v6).unwrap_or_default(), v6.or(v4).unwrap_or_default()) {
         (true, true) => Applies::Always,
         (true, false) => Applies::To(Family::Ipv4),
@@ -226,10 +242,11 @@ fn applies(occupants: &[Occupant<'_>], rule: &Rule) -> Applies {
     }
 }
 
-/// A word about an identity: some of its policies. At most 100 bytes.
-pub(super) fn about(policies: &[&Policy]) -> String {
-    let names: Vec<String> = policies.iter().take(NAMED).map(|policy| policy.id.to_string()).collect();
-    let more = policies.len().saturating_sub(NAMED);
+/// Describes an identity by naming its first few policies. The result is at most 100 bytes long.
+pub(super) fn describe_policies(policies: &[&Policy]) -> String {
+    let names: Vec<String> =
+        policies.iter().take(MAX_DESCRIBED_POLICIES).map(|policy| policy.id.to_string()).collect();
+    let more = policies.len().saturating_sub(MAX_DESCRIBED_POLICIES);
     let text = names.join(", ");
     let text: String = text.chars().take(85).collect();
     if more > 0 { format!("{text} +{more}") } else { text }

@@ -1,117 +1,132 @@
-//! Peer sets in use, and the sets of addresses that they ask for.
+//! Creates, updates and releases peer sets and the address sets that they look up. Both are reference-counted.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::{Changes, Engine, Key, PeerSetId, labels};
-use crate::address_sets::{AddressSetId, Parts};
-use crate::definition::Definition;
+use crate::address_sets::{AddressSetId, PeerDefinitions};
+use crate::definition::PeerSetDefinition;
 use crate::index::{SelectorId, Slot};
 use crate::network_sets::SetChange;
-use crate::peer_set::{CompiledPeerSet, Others, Plan};
+use crate::peer_set::{CompiledPeerSet, NonPodVerdicts, VerdictPlan};
 use crate::slab::Slab;
 use crate::stable_id;
 
 impl<K: Key> Engine<K> {
-    /// What follows from a change of network sets. Only pods with an address in the difference are looked at again.
-    pub(super) fn follow_sets(&mut self, change: &SetChange, changes: &mut Changes<K>) {
-        let users = change.selectors.iter().filter_map(|id| self.set_users.get(*id)).flatten();
-        let by_name = change.is_about_ports.then_some(&self.by_name).into_iter().flatten();
-        let affected: BTreeSet<PeerSetId> = users.chain(by_name).copied().collect();
-        let mut asked: BTreeSet<AddressSetId> = BTreeSet::new();
+    /// Updates peer sets, address sets and identities after network sets changed. Only pods with an address in the
+    /// changed ranges are evaluated again.
+    pub(super) fn apply_set_change(&mut self, change: &SetChange, changes: &mut Changes<K>) {
+        let users =
+            change.selectors.iter().filter_map(|id| self.peer_sets_by_set_selector.get(*id)).flatten();
+        let named_port_peer_sets =
+            change.has_named_ports.then_some(&self.named_port_peer_sets).into_iter().flatten();
+        let affected: BTreeSet<PeerSetId> = users.chain(named_port_peer_sets).copied().collect();
+        let mut to_refresh: BTreeSet<AddressSetId> = BTreeSet::new();
         for id in &affected {
             self.refresh_peer_set(*id, changes);
             if let Some(set) = self.peer_sets.get(id) {
-                asked.extend(set.others.address_sets());
+                to_refresh.extend(set.non_pod.address_sets());
             }
         }
-        for id in asked {
+        for id in to_refresh {
             if self.address_sets.refresh(id, &self.sets) {
                 changes.address_sets.insert(id);
             }
         }
         let pods = self.pods_within(&change.addresses);
         for slot in &pods {
-            let touched = self.touched_by(*slot).into_iter().filter(|(id, _)| affected.contains(id));
+            let touched = self.affected_entries(*slot).into_iter().filter(|(id, _)| affected.contains(id));
             changes.peer_set_entries.extend(touched);
         }
-        // Those that only tell pods of this node have entries for all that are in a network set, or were.
+        // A peer set that is evaluated only for local pods has no address sets. Update its entry for each local pod
+        // that is, or was, in a changed network set.
         for id in affected.into_iter().filter(|id| self.tells_only_local(*id)) {
-            self.note_members(id, pods.intersection(&self.local).copied().collect(), changes);
+            self.mark_entries_changed(id, pods.intersection(&self.local).copied().collect(), changes);
         }
-        if change.selectors.iter().any(|id| self.own.set_selectors.contains_key(id)) {
-            self.identify(pods.into_iter().chain(self.hosts.keys().copied()).collect(), changes);
+        if change.selectors.iter().any(|id| self.own_conditions.set_selectors.contains_key(id)) {
+            self.update_identities(pods.into_iter().chain(self.hosts.keys().copied()).collect(), changes);
         }
     }
 
-    /// Looks at the network sets that remotes ask for: whether there are any makes a difference.
+    /// Recomputes a peer set's verdicts for non-pod addresses if one of its conditions started or stopped matching any
+    /// network set.
     fn refresh_peer_set(&mut self, id: PeerSetId, changes: &mut Changes<K>) {
         let Some(mut set) = self.peer_sets.remove(&id) else { return };
-        if set.look(&self.sets) {
-            let others = self.acquire_others(&set, changes);
-            let before = std::mem::replace(&mut set.others, others);
+        if set.refresh_scopes(&self.sets) {
+            let non_pod = self.acquire_non_pod_verdicts(&set, changes);
+            let before = std::mem::replace(&mut set.non_pod, non_pod);
             self.release_address_sets(&before, changes);
-            if before != set.others {
+            if before != set.non_pod {
                 changes.peer_sets.insert(id);
-                self.note_members(id, self.slots_of(&set), changes);
+                self.mark_entries_changed(id, self.entry_candidates(&set), changes);
             }
         }
         self.peer_sets.insert(id, set);
     }
 
-    /// What becomes of addresses without a pod, with the sets of addresses for that in use.
-    fn acquire_others(&mut self, set: &CompiledPeerSet, changes: &mut Changes<K>) -> Others {
+    /// Computes a peer set's verdicts for non-pod addresses, and takes references to the address sets that they need.
+    fn acquire_non_pod_verdicts(
+        &mut self,
+        set: &CompiledPeerSet,
+        changes: &mut Changes<K>,
+    ) -> NonPodVerdicts {
         let tiers = match set.plan() {
-            Plan::Ranges(others) => return others,
-            Plan::Tiers(tiers) => tiers,
+            VerdictPlan::Ranges(non_pod) => return non_pod,
+            VerdictPlan::Tiers(tiers) => tiers,
         };
-        let mut acquire = |parts: &Parts| {
-            let (id, is_new) = self.address_sets.acquire(parts, &self.sets);
+        let mut acquire = |peers: &PeerDefinitions| {
+            let (id, is_new) = self.address_sets.acquire(peers, &self.sets);
             if is_new {
                 changes.address_sets.insert(id);
             }
             id
         };
         let tiers = tiers.into_iter().map(|tier| tier.with_ids(&mut acquire)).collect();
-        Others { ranges: Vec::new(), otherwise: set.after(), tiers }
+        NonPodVerdicts { ranges: Vec::new(), otherwise: set.default_verdict(), tiers }
     }
 
-    fn release_address_sets(&mut self, others: &Others, changes: &mut Changes<K>) {
-        for id in others.address_sets() {
+    fn release_address_sets(&mut self, non_pod: &NonPodVerdicts, changes: &mut Changes<K>) {
+        for id in non_pod.address_sets() {
             if self.address_sets.release(id) {
                 changes.address_sets.insert(id);
             }
         }
     }
 
-    /// Whether only pods of this node are judged by these remotes.
+    /// Returns true if the peer set is evaluated only for peers that are pods on this node.
     pub fn tells_only_local(&self, id: PeerSetId) -> bool {
-        self.peer_sets.get(&id).is_some_and(|set| set.definition.from_here)
+        self.peer_sets.get(&id).is_some_and(|set| set.definition.local_peers_only)
     }
 
-    /// The endpoints that remotes may judge by more than their address.
-    pub(super) fn slots_of(&self, remotes: &CompiledPeerSet) -> BTreeSet<Slot> {
-        let mut slots: BTreeSet<Slot> = remotes.selectors().flat_map(|id| self.index.picked(id)).collect();
-        if remotes.looks_at_names() {
-            let named = self.endpoints.iter().filter(|(_, known)| !known.endpoint.ports.is_empty());
+    /// Returns the pods that may need their own entry in the peer set.
+    pub(super) fn entry_candidates(&self, peer_set: &CompiledPeerSet) -> BTreeSet<Slot> {
+        let mut slots: BTreeSet<Slot> = peer_set.selectors().flat_map(|id| self.index.matched(id)).collect();
+        if peer_set.matches_by_named_port() {
+            let named = self.endpoints.iter().filter(|(_, entry)| !entry.endpoint.ports.is_empty());
             slots.extend(named.map(|(slot, _)| slot));
         }
-        if remotes.definition.from_here && remotes.asks_sets() {
+        if peer_set.definition.local_peers_only && peer_set.uses_sets() {
             slots.extend(&self.local);
         }
-        slots.retain(|slot| self.endpoints.get(*slot).is_some_and(|known| remotes.tells(&known.endpoint)));
+        slots.retain(|slot| {
+            self.endpoints.get(*slot).is_some_and(|entry| peer_set.can_have_entry(&entry.endpoint))
+        });
         slots
     }
 
-    pub(super) fn acquire_peer_set(&mut self, definition: Definition, changes: &mut Changes<K>) -> PeerSetId {
+    pub(super) fn acquire_peer_set(
+        &mut self,
+        definition: PeerSetDefinition,
+        changes: &mut Changes<K>,
+    ) -> PeerSetId {
         let id = stable_id::assign(&definition, |id| Some(self.peer_sets.get(&id)?.definition == definition));
-        if let Some(remotes) = self.peer_sets.get_mut(&id) {
-            remotes.users += 1;
+        if let Some(peer_set) = self.peer_sets.get_mut(&id) {
+            peer_set.users += 1;
             return id;
         }
         let (namespaces, accounts, endpoints) = (&self.namespaces, &self.accounts, &self.endpoints);
         let (index, sets) = (&mut self.index, &mut self.sets);
-        let mut remotes = CompiledPeerSet::new(
+        let mut peer_set = CompiledPeerSet::new(
             definition,
             |selector| {
                 let of = |slot| Some(labels(namespaces, accounts, &endpoints.get(slot)?.endpoint));
@@ -119,49 +134,49 @@ impl<K: Key> Engine<K> {
             },
             |selector| sets.acquire(namespaces, selector),
         );
-        use_selectors(&mut self.users, remotes.selectors(), id);
-        use_selectors(&mut self.set_users, remotes.set_selectors(), id);
-        if remotes.looks_at_names() {
-            self.by_name.insert(id);
+        add_selector_user(&mut self.peer_sets_by_selector, peer_set.selectors(), id);
+        add_selector_user(&mut self.peer_sets_by_set_selector, peer_set.set_selectors(), id);
+        if peer_set.matches_by_named_port() {
+            self.named_port_peer_sets.insert(id);
         }
-        remotes.look(&self.sets);
-        remotes.others = self.acquire_others(&remotes, changes);
-        let slots = self.slots_of(&remotes);
-        self.note_members(id, slots, changes);
-        self.peer_sets.insert(id, remotes);
+        peer_set.refresh_scopes(&self.sets);
+        peer_set.non_pod = self.acquire_non_pod_verdicts(&peer_set, changes);
+        let slots = self.entry_candidates(&peer_set);
+        self.mark_entries_changed(id, slots, changes);
+        self.peer_sets.insert(id, peer_set);
         changes.peer_sets.insert(id);
         id
     }
 
     pub(super) fn release_peer_set(&mut self, id: PeerSetId, changes: &mut Changes<K>) {
-        let Some(remotes) = self.peer_sets.get_mut(&id) else { return };
-        remotes.users -= 1;
-        if remotes.users > 0 {
+        let Some(peer_set) = self.peer_sets.get_mut(&id) else { return };
+        peer_set.users -= 1;
+        if peer_set.users > 0 {
             return;
         }
-        let Some(remotes) = self.peer_sets.remove(&id) else { return };
-        let slots = self.slots_of(&remotes);
-        self.note_members(id, slots, changes);
-        self.release_address_sets(&remotes.others, changes);
-        self.by_name.remove(&id);
-        leave_selectors(&mut self.users, remotes.selectors(), id);
-        leave_selectors(&mut self.set_users, remotes.set_selectors(), id);
-        for selector in remotes.selectors() {
+        let Some(peer_set) = self.peer_sets.remove(&id) else { return };
+        let slots = self.entry_candidates(&peer_set);
+        self.mark_entries_changed(id, slots, changes);
+        self.release_address_sets(&peer_set.non_pod, changes);
+        self.named_port_peer_sets.remove(&id);
+        remove_selector_user(&mut self.peer_sets_by_selector, peer_set.selectors(), id);
+        remove_selector_user(&mut self.peer_sets_by_set_selector, peer_set.set_selectors(), id);
+        for selector in peer_set.selectors() {
             self.index.release(selector);
         }
-        for selector in remotes.set_selectors() {
+        for selector in peer_set.set_selectors() {
             self.sets.release(selector);
         }
         changes.peer_sets.insert(id);
     }
 
-    fn note_members(&self, id: PeerSetId, slots: BTreeSet<Slot>, changes: &mut Changes<K>) {
+    fn mark_entries_changed(&self, id: PeerSetId, slots: BTreeSet<Slot>, changes: &mut Changes<K>) {
         let addresses: Vec<IpAddr> = slots.into_iter().flat_map(|slot| self.addresses(slot)).collect();
         changes.peer_set_entries.extend(addresses.into_iter().map(|address| (id, address)));
     }
 }
 
-fn use_selectors(
+fn add_selector_user(
     users: &mut Slab<BTreeSet<PeerSetId>>,
     selectors: impl Iterator<Item = SelectorId>,
     id: PeerSetId,
@@ -173,7 +188,7 @@ fn use_selectors(
     }
 }
 
-fn leave_selectors(
+fn remove_selector_user(
     users: &mut Slab<BTreeSet<PeerSetId>>,
     selectors: impl Iterator<Item = SelectorId>,
     id: PeerSetId,

@@ -1,4 +1,5 @@
-//! What a service mesh adds to policies: proxies that ask about calls, waypoints, and certificates of clients.
+//! Service mesh support in the compiler: sidecar proxies that check requests, Istio waypoint proxies, and client
+//! certificates.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,45 +13,46 @@ use crate::form::{Action, Direction, End, Endpoint, Policy, Rule, Stage, Tier};
 use crate::index::Slot;
 use crate::{Selector, waypoint};
 
-/// The label, of pods and of namespaces, that says how pods are part of a mesh, and its value for ambient mode (Istio, "Add
+/// The pod or namespace label that selects Istio's data plane mode, and its value for ambient mode (Istio, "Add
 /// workloads to an ambient mesh").
 const MODE: (&str, &str) = ("istio.io/dataplane-mode", "ambient");
 
-/// What a pod is in a service mesh.
+/// How a pod takes part in the service mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct MeshRole {
-    /// Its own proxy asks about calls.
+    /// A proxy in the pod checks incoming requests with the agent.
     pub(crate) has_proxy: bool,
-    /// The node takes its connections and brings them in tunnels.
+    /// The pod is in Istio's ambient mode: a proxy on the node intercepts its connections and carries them in tunnels.
     pub(crate) is_ambient: bool,
-    /// Calls to it come from this waypoint.
+    /// The waypoint proxy through which requests reach the pod.
     pub(crate) waypoint: Option<ObjectName>,
-    /// It belongs to this waypoint.
+    /// The waypoint that this pod implements, if it is a waypoint's pod.
     pub(crate) gateway: Option<ObjectName>,
 }
 
 impl MeshRole {
-    /// Whether somebody asks about the calls that it receives.
+    /// Returns true if the pod's own proxy or a waypoint checks its incoming requests.
     pub(crate) fn is_asked(&self) -> bool {
         self.has_proxy || self.waypoint.is_some()
     }
 }
 
 impl<K: Key> Engine<K> {
-    /// Has proxies, waypoints and certificates count or not. What follows for pods waits for [`Engine::settle`].
+    /// Enables or disables support for proxies, waypoints and certificates. Takes effect at the next
+    /// [`Engine::settle`].
     pub(crate) fn set_service_mesh(&mut self, is_on: bool) {
         if std::mem::replace(&mut self.has_service_mesh, is_on) != is_on {
-            let pods = self.endpoints.iter().filter(|(_, known)| !known.endpoint.is_host());
-            self.waiting.extend(pods.map(|(slot, _)| slot));
+            let pods = self.endpoints.iter().filter(|(_, entry)| !entry.endpoint.is_host());
+            self.dirty.extend(pods.map(|(slot, _)| slot));
         }
     }
 
-    /// Whether they count.
+    /// Returns true if service mesh support is enabled.
     pub(crate) fn has_service_mesh(&self) -> bool {
         self.has_service_mesh
     }
 
-    /// What an endpoint is in the service mesh. A host endpoint is nothing there.
+    /// Returns how an endpoint takes part in the service mesh. Host endpoints never do.
     pub(crate) fn mesh_role(&self, endpoint: &Endpoint) -> MeshRole {
         let Some(namespace) = &endpoint.namespace else { return MeshRole::default() };
         let (own, of_namespace) = (&endpoint.labels, self.namespaces.get(namespace));
@@ -68,22 +70,24 @@ impl<K: Key> Engine<K> {
         }
     }
 
-    /// The waypoint that a pod's labels name, or those of its namespace, whether waypoints count or not.
+    /// Returns the waypoint named by the labels of a pod or its namespace, even if service mesh support is disabled.
     pub(crate) fn waypoint_of(&self, pod: &Endpoint) -> Option<ObjectName> {
         let namespace = pod.namespace.as_ref()?;
         waypoint::used_by(&pod.labels, namespace, self.namespaces.get(namespace))
     }
 
-    /// Whether it is one of Istio's proxies that asks about the calls that a pod receives.
+    /// Returns true if the proxy that checks a pod's incoming requests is an Istio proxy.
     pub(crate) fn is_asked_by_istio(&self, endpoint: &Endpoint) -> bool {
         let proxy = endpoint.labels.get(PROXY_LABEL).map(|value| value.as_str());
         proxy == Some("istio")
-            || waypoint::is_of_waypoint(&endpoint.labels)
+            || waypoint::is_waypoint_pod(&endpoint.labels)
             || self.mesh_role(endpoint).waypoint.is_some()
     }
 
-    /// The policies about a pod in a direction, in the order in which they are judged. If one of them asks about calls, and a
-    /// waypoint will, nobody else may use the pod's tunnels. Otherwise Istio's policies do not keep the waypoint off.
+    /// Returns the policies that apply to a pod in a direction, in evaluation order.
+    ///
+    /// If the pod uses a waypoint, generated ingress policies are added. When a rule matches on HTTP requests, they let
+    /// only the waypoint open tunnels to the pod. Otherwise they exempt the waypoint's tunnels from Istio's policies.
     pub(crate) fn policies_of_pod(&self, slot: Slot, direction: Direction) -> Vec<Cow<'_, Policy>> {
         let policies = self.policies_of(slot, direction, Stage::Local);
         let mut all: Vec<Cow<'_, Policy>> = policies.into_iter().map(Cow::Borrowed).collect();
@@ -95,11 +99,12 @@ impl<K: Key> Engine<K> {
         let (tiers, at): (Vec<&str>, usize) = if rules.any(|rule| rule.call.is_some()) {
             (vec![Tier::WAYPOINT], 0)
         } else {
-            // Behind those that allow, as the first of these stands for the end of their tier, and before those that deny.
+            // Insert between Istio's ALLOW and DENY policies. A user's ALLOW policy must stay first in its tier,
+            // because explanations attribute the tier's default deny to the first policy.
             let allow = all.iter().take_while(|policy| policy.tier.name == Tier::ISTIO_ALLOW);
             (Tier::OF_ISTIO.into_iter().filter(is_used).collect(), allow.count())
         };
-        let endpoint = self.endpoints.get(slot).filter(|_| !tiers.is_empty()).map(|known| &known.endpoint);
+        let endpoint = self.endpoints.get(slot).filter(|_| !tiers.is_empty()).map(|entry| &entry.endpoint);
         if let Some(gateway) = endpoint.and_then(|endpoint| self.mesh_role(endpoint).waypoint) {
             let of_waypoint = tiers.iter().map(|tier| Cow::Owned(waypoint::policy(&gateway, tier)));
             drop(all.splice(at..at, of_waypoint));
@@ -107,29 +112,30 @@ impl<K: Key> Engine<K> {
         all
     }
 
-    /// The pods that a policy is about.
+    /// Returns the pods that a policy selects.
     pub(crate) fn pods_of(&self, policy: &Policy) -> Vec<&Endpoint> {
-        let slots = self.index.find(&policy.selector).into_iter().flat_map(|id| self.index.picked(id));
-        let picked = slots.filter_map(|slot| self.endpoints.get(slot)).map(|known| &known.endpoint);
-        picked.filter(|endpoint| !endpoint.is_host()).collect()
+        let slots = self.index.find(&policy.selector).into_iter().flat_map(|id| self.index.matched(id));
+        let matched = slots.filter_map(|slot| self.endpoints.get(slot)).map(|entry| &entry.endpoint);
+        matched.filter(|endpoint| !endpoint.is_host()).collect()
     }
 
-    /// Of these those for which nobody asks about calls.
+    /// Returns the pods that a policy selects and whose requests no proxy checks.
     pub(crate) fn unasked(&self, policy: &Policy) -> Vec<&Endpoint> {
         let mut pods = self.pods_of(policy);
         pods.retain(|pod| !self.mesh_role(pod).is_asked());
         pods
     }
 
-    /// The pods of a namespace that a selector picks, whether it is in use or not.
+    /// Returns the pods in a namespace that match a selector. The selector does not have to be in the index.
     pub(crate) fn pods_in(&self, namespace: &Name, selector: &Selector) -> Vec<(Slot, &Endpoint)> {
         let slots = self.by_namespace.get(namespace).into_iter().flatten();
-        let is_picked = |slot: Slot| self.labels_of(slot).is_some_and(|labels| labels.fit(selector));
-        let picked = slots.filter(|slot| is_picked(**slot));
-        picked.filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint))).collect()
+        let is_match = |slot: Slot| self.labels_of(slot).is_some_and(|labels| labels.fit(selector));
+        let matched = slots.filter(|slot| is_match(**slot));
+        matched.filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint))).collect()
     }
 
-    /// Whether a client's certificate names an account with such labels; None if its certificate is not known.
+    /// Returns whether the service account in a client's certificate matches a selector, or `None` if the certificate
+    /// is unknown.
     pub(crate) fn names(&self, certificate: &Certificate, selector: &Selector) -> Option<bool> {
         let account = match certificate {
             Certificate::Unknown => return None,
@@ -138,7 +144,7 @@ impl<K: Key> Engine<K> {
         };
         let client = Endpoint {
             namespace: account.namespace.clone(),
-            // No selector asks for it.
+            // A placeholder: selectors cannot match on an endpoint's name.
             name: account.name.clone(),
             labels: Arc::default(),
             account: Some(account.name.clone()),
@@ -152,23 +158,29 @@ impl<K: Key> Engine<K> {
     }
 }
 
-/// Adds what is needed where no call is known, so that each rule that asks for one may hold or not. One that allows or denies
-/// is taken for what lets more pass. But behind one that passes, both the next tier and the other rules may allow: those are
-/// asked once more behind the tier, and deny nothing there.
-pub(crate) fn either_way<'a>(policies: &[Cow<'a, Policy>], direction: Direction) -> Vec<Cow<'a, Policy>> {
-    let may_pass = |rule: &&Rule| rule.action == Action::Pass && rule.asks_call();
+/// Extends a list of policies so that it allows a connection if any request on that connection could be allowed.
+///
+/// For allow and deny rules that need a proxy, it is enough to assume the more permissive outcome. A `Pass` rule has
+/// none: if it matches, the next tier may allow, and if not, a later rule of its own tier may allow. Such a tier is
+/// therefore followed by a copy of itself that can allow but never denies.
+pub(crate) fn with_optimistic_tiers<'a>(
+    policies: &[Cow<'a, Policy>],
+    direction: Direction,
+) -> Vec<Cow<'a, Policy>> {
+    let is_conditional_pass = |rule: &&Rule| rule.action == Action::Pass && rule.asks_call();
     let mut all = Vec::new();
     for tier in policies.chunk_by(|one, next| one.tier == next.tier) {
         all.extend_from_slice(tier);
         let rules = tier.iter().filter_map(|policy| policy.rules(direction)).flatten();
-        if rules.skip_while(|rule| !may_pass(rule)).any(|rule| rule.action == Action::Allow) {
+        if rules.skip_while(|rule| !is_conditional_pass(rule)).any(|rule| rule.action == Action::Allow) {
             all.extend(tier.iter().map(|policy| Cow::Owned(without_denial(policy, direction))));
         }
     }
     all
 }
 
-/// A policy as it is asked behind its own tier: without what may have led there, and without denial.
+/// Returns the copy of a policy that [`with_optimistic_tiers`] inserts after the policy's tier. `Log` rules are
+/// dropped, as are `Pass` and `Deny` rules that need a proxy. The remaining `Deny` rules become `Pass`.
 fn without_denial(policy: &Policy, direction: Direction) -> Policy {
     let again = |rule: &Rule| match rule.action {
         Action::Log => None,

@@ -1,4 +1,4 @@
-//! What the engine has come to, to be looked at.
+//! Read-only access to the engine's input and to the compiled identities, peer sets and address sets.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,124 +10,126 @@ use super::{Changes, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId,
 use crate::form::{Direction, Endpoint, Judgement, Policy, Rule, Stage};
 use crate::index::Slot;
 use crate::labels::{EndpointLabels, LabelMap};
-use crate::network_sets::{NetworkSet, SetsAt};
+use crate::network_sets::{NetworkSet, SetsAtAddress};
 use crate::occupant::Occupant;
-use crate::peer_set::{PeerSetView, Present};
+use crate::peer_set::{PeerSetView, PodAtAddress};
 use crate::ports::PortNames;
 
 impl<K: Key> Engine<K> {
-    /// The identities of an endpoint by direction; of a host endpoint none. A remote pod has one for egress only in a
-    /// segment.
+    /// Returns a pod's identity for each direction. Both are `None` for a host endpoint. A pod on another node has an
+    /// egress identity only if it is in the shared Ethernet segment.
     pub fn identities_of(&self, key: &K) -> [Option<IdentityId>; 2] {
-        let known = self.slots.get(key).and_then(|slot| self.endpoints.get(*slot));
-        known.map_or([None, None], |known| known.identities)
+        let entry = self.slots.get(key).and_then(|slot| self.endpoints.get(*slot));
+        entry.map_or([None, None], |entry| entry.identities)
     }
 
-    /// What a host endpoint of this node is judged by. At a stage without policies there is nothing, except at the node
-    /// itself.
+    /// Returns the identities of one of this node's host endpoints. Stages without policies are omitted, except for
+    /// [`Stage::Local`].
     pub fn host_identities(&self, key: &K) -> &[HostIdentity] {
         self.slots.get(key).and_then(|slot| self.hosts.get(slot)).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The identities of the remote pod at an address, by direction. If two pods claim the address, each is that of one of them:
-    /// the pod's own node evaluates again.
+    /// Returns the identity for each direction of the pod that has this address on another node.
+    ///
+    /// If two such pods claim the address, the lower ID is returned. That is safe because the pod's own node evaluates
+    /// the traffic again.
     pub fn remote_identities(&self, address: IpAddr) -> [Option<IdentityId>; 2] {
         let slots = self.by_address.get(&address).into_iter().flatten();
-        let known = slots.filter_map(|slot| self.endpoints.get(*slot));
-        let pods = known.filter(|known| !known.endpoint.is_host());
-        if pods.clone().any(|known| known.endpoint.local) {
+        let entries = slots.filter_map(|slot| self.endpoints.get(*slot));
+        let pods = entries.filter(|entry| !entry.endpoint.is_host());
+        if pods.clone().any(|entry| entry.endpoint.local) {
             return [None, None];
         }
-        [0, 1].map(|direction| pods.clone().filter_map(|known| *known.identities.get(direction)?).min())
+        [0, 1].map(|direction| pods.clone().filter_map(|entry| *entry.identities.get(direction)?).min())
     }
 
-    /// The labels of a namespace, if there is an object of it.
+    /// Returns the labels of a namespace, or `None` if the Namespace object is unknown.
     pub(crate) fn namespace(&self, name: &Name) -> Option<&LabelMap> {
         self.namespaces.get(name)
     }
 
-    /// The labels of a service account, if there is an object of it.
+    /// Returns the labels of a service account, or `None` if the ServiceAccount object is unknown.
     pub(crate) fn account(&self, namespace: &Name, name: &str) -> Option<&LabelMap> {
         self.accounts.get(&(namespace.clone(), name.to_owned()))
     }
 
-    /// The endpoint.
     pub fn endpoint(&self, key: &K) -> Option<&Endpoint> {
-        self.slots.get(key).and_then(|slot| self.endpoints.get(*slot)).map(|known| &known.endpoint)
+        self.slots.get(key).and_then(|slot| self.endpoints.get(*slot)).map(|entry| &entry.endpoint)
     }
 
-    /// The same with its slot.
+    /// Returns the endpoint with this key, and its index in the endpoint slab.
     pub(crate) fn with_slot(&self, key: &K) -> Option<(Slot, &Endpoint)> {
         let slot = *self.slots.get(key)?;
         Some((slot, &self.endpoints.get(slot)?.endpoint))
     }
 
-    /// An identity in use.
+    /// Returns the identity with this ID, if it is in use.
     pub fn identity(&self, id: IdentityId) -> Option<&Identity> {
         self.identities.get(&id).map(|(identity, _)| identity)
     }
 
-    /// Remotes in use: what becomes of addresses that have no entry of their own.
+    /// Returns a peer set's default verdicts, which apply to addresses without an entry of their own.
     pub fn peer_set(&self, id: PeerSetId) -> Option<PeerSetView<'_>> {
         let set = self.peer_sets.get(&id)?;
         Some(PeerSetView {
             direction: set.definition.direction,
             by_packet: set.definition.by_packet,
             is_logged: set.definition.is_logged(),
-            ranges: &set.others.ranges,
-            otherwise: set.others.otherwise,
-            tiers: &set.others.tiers,
+            ranges: &set.non_pod.ranges,
+            otherwise: set.non_pod.otherwise,
+            tiers: &set.non_pod.tiers,
         })
     }
 
-    /// The ranges of a set of addresses in use, first and last, in order; no two overlap or touch.
+    /// Returns the inclusive ranges of an address set. They are sorted, and no two overlap or are adjacent.
     pub fn address_set(&self, id: u64) -> Option<&Arc<[(IpAddr, IpAddr)]>> {
         self.address_sets.ranges(id)
     }
 
-    /// What becomes of an address of remotes where that is another than they say of addresses without an entry.
+    /// Returns a peer set's entry for a pod address: the pod's verdict, if it differs from the default verdict for that
+    /// address.
     pub fn member(&self, id: PeerSetId, address: IpAddr) -> Option<Judgement> {
-        let remotes = self.peer_sets.get(&id)?;
+        let peer_set = self.peer_sets.get(&id)?;
         let pods: Vec<(Slot, &Endpoint)> =
-            self.at(address).filter(|(_, endpoint)| remotes.tells(endpoint)).collect();
+            self.at(address).filter(|(_, endpoint)| peer_set.can_have_entry(endpoint)).collect();
         if pods.is_empty() {
             return None;
         }
-        let sets = if remotes.asks_sets() { self.sets.at(address) } else { SetsAt::default() };
-        let judged = pods.into_iter().map(|(slot, pod)| {
-            let picked_by = self.index.picked_by(slot).collect();
-            remotes.judge(&Present { address, pod, picked_by, sets: &sets })
+        let sets = if peer_set.uses_sets() { self.sets.at(address) } else { SetsAtAddress::default() };
+        let verdicts = pods.into_iter().map(|(slot, pod)| {
+            let matched_by = self.index.matched_by(slot).collect();
+            peer_set.evaluate(&PodAtAddress { address, pod, matched_by, sets: &sets })
         });
-        // Who has the address is not known for certain if two say so: it is allowed what both are.
-        let judgement = judged.max()?;
-        (judgement != remotes.judge_address(address, &self.address_sets)).then_some(judgement)
+        // If two pods claim the address, the real owner is unknown, so the stricter verdict wins.
+        let verdict = verdicts.max()?;
+        (verdict != peer_set.evaluate_address(address, &self.address_sets)).then_some(verdict)
     }
 
-    /// The verdict of a peer set for an address, with or without an entry.
+    /// Returns a peer set's verdict for an address: its entry if it has one, otherwise the default verdict.
     pub fn judgement(&self, id: PeerSetId, address: IpAddr) -> Option<Judgement> {
-        let by_address = || Some(self.peer_sets.get(&id)?.judge_address(address, &self.address_sets));
+        let by_address = || Some(self.peer_sets.get(&id)?.evaluate_address(address, &self.address_sets));
         self.member(id, address).or_else(by_address)
     }
 
-    /// The peer sets in use.
+    /// Returns the IDs of all peer sets in use.
     pub fn peer_set_ids(&self) -> impl Iterator<Item = PeerSetId> {
         self.peer_sets.keys().copied()
     }
 
-    /// Everything there is to look at: what a first change would give.
+    /// Returns the keys of all compiled tables, as if everything had just been added.
     pub fn everything(&self) -> Changes<K> {
         let mut members = BTreeSet::new();
-        for (id, remotes) in &self.peer_sets {
-            let slots = self.slots_of(remotes);
+        for (id, peer_set) in &self.peer_sets {
+            let slots = self.entry_candidates(peer_set);
             members.extend(
                 slots.into_iter().flat_map(|slot| self.addresses(slot)).map(|address| (*id, address)),
             );
         }
-        let known = self.endpoints.iter().map(|(_, known)| &known.endpoint);
-        let far = known.filter(|endpoint| !endpoint.local && !endpoint.is_host());
+        let endpoints = self.endpoints.iter().map(|(_, entry)| &entry.endpoint);
+        let remote = endpoints.filter(|endpoint| !endpoint.local && !endpoint.is_host());
         Changes {
             endpoints: self.slots.keys().cloned().collect(),
-            remote_pods: far.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect(),
+            remote_pods: remote.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect(),
             identities: self.identities.keys().copied().collect(),
             peer_sets: self.peer_sets.keys().copied().collect(),
             peer_set_entries: members,
@@ -135,37 +137,38 @@ impl<K: Key> Engine<K> {
         }
     }
 
-    /// How many policies there are.
+    /// Returns the number of policies.
     pub fn policies(&self) -> usize {
         self.policies.len()
     }
 
-    /// Every policy in force, in the order of their ids.
+    /// Returns all enforced policies, sorted by ID.
     pub(crate) fn written(&self) -> impl Iterator<Item = &Policy> {
         self.policies.values()
     }
 
-    /// The rules of every profile.
+    /// Returns all Calico profiles, each represented as a policy.
     pub(crate) fn profiles(&self) -> impl Iterator<Item = &Policy> {
         self.profiles.values()
     }
 
-    /// The policies about an endpoint at a stage in a direction, in the order in which they are judged.
+    /// Returns the policies that apply to an endpoint at a stage and in a direction, in evaluation order.
     pub(crate) fn policies_of(&self, slot: Slot, direction: Direction, stage: Stage) -> Vec<&Policy> {
-        let ids = self.index.picked_by(slot).filter_map(|id| self.subjects.get(id)).flatten();
-        let says = |policy: &&Policy| policy.stages.contains(&stage) && policy.rules(direction).is_some();
-        let mut about: Vec<&Policy> = ids.filter_map(|id| self.policies.get(id)).filter(says).collect();
-        about.sort_by(|a, b| (&a.tier, a.order, &a.id).cmp(&(&b.tier, b.order, &b.id)));
-        about
+        let ids = self.index.matched_by(slot).filter_map(|id| self.policies_by_selector.get(id)).flatten();
+        let applies = |policy: &&Policy| policy.stages.contains(&stage) && policy.rules(direction).is_some();
+        let mut policies: Vec<&Policy> = ids.filter_map(|id| self.policies.get(id)).filter(applies).collect();
+        policies.sort_by(|a, b| (&a.tier, a.order, &a.id).cmp(&(&b.tier, b.order, &b.id)));
+        policies
     }
 
-    /// The endpoints that have an address.
+    /// Returns the endpoints that have this address.
     pub(crate) fn at(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
         let slots = self.by_address.get(&address).into_iter().flatten();
         slots.filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint)))
     }
 
-    /// Who may be at an address: each of the pods that have it, or nobody who is known.
+    /// Returns the possible owners of an address: one [`Occupant`] for each pod that claims it, or a single one without
+    /// a pod.
     pub(crate) fn occupants(&self, address: IpAddr) -> Vec<Occupant<'_>> {
         let pods = self.at(address).filter(|(_, endpoint)| !endpoint.is_host());
         let mut all: Vec<Occupant<'_>> = pods.map(|(slot, _)| self.occupant(address, Some(slot))).collect();
@@ -175,31 +178,33 @@ impl<K: Key> Engine<K> {
         all
     }
 
-    /// All labels of an endpoint.
+    /// Returns an endpoint's labels, including the labels inherited from its namespace and service account.
     pub(crate) fn labels_of(&self, slot: Slot) -> Option<EndpointLabels<'_>> {
-        let known = self.endpoints.get(slot)?;
-        Some(labels(&self.namespaces, &self.accounts, &known.endpoint))
+        let entry = self.endpoints.get(slot)?;
+        Some(labels(&self.namespaces, &self.accounts, &entry.endpoint))
     }
 
-    /// Whether an endpoint has the labels itself that a rule about it asks of it.
-    pub(crate) fn has_labels_of(&self, slot: Slot, rule: &Rule) -> bool {
+    /// Returns true if the endpoint's own labels satisfy the selector in [`Rule::own`], or if the rule has no such
+    /// selector.
+    pub(crate) fn matches_own_selector(&self, slot: Slot, rule: &Rule) -> bool {
         let selector = rule.own.as_ref().and_then(|own| own.selector.as_ref());
         selector.is_none_or(|selector| self.labels_of(slot).is_some_and(|labels| labels.fit(selector)))
     }
 
-    /// The ports that some endpoint calls so.
+    /// Returns every port number that at least one endpoint declares under this name and protocol.
     pub(crate) fn ports_named(&self, name: &str, protocol: u8) -> Vec<u16> {
         self.ports.ports_named(name, protocol)
     }
 
-    /// A pod at one of its addresses, or an address without one.
+    /// Returns the given pod, if any, together with the network sets that contain the address.
     pub(crate) fn occupant(&self, address: IpAddr, pod: Option<Slot>) -> Occupant<'_> {
         let pod = pod.and_then(|slot| Some((&self.endpoints.get(slot)?.endpoint, self.labels_of(slot)?)));
-        let sets = self.sets.with(address).map(|(_, set)| (set, set.labels(&self.namespaces))).collect();
+        let sets =
+            self.sets.containing(address).map(|(_, set)| (set, set.labels(&self.namespaces))).collect();
         Occupant { address, pod, sets }
     }
 
-    /// Every network set, and what is like one.
+    /// Returns all network sets, including those that represent host endpoints, Service backends and the pod IP pools.
     pub(crate) fn sets(&self) -> impl Iterator<Item = &NetworkSet> {
         self.sets.iter()
     }

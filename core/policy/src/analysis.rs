@@ -1,21 +1,23 @@
-//! The effect of policies on all connections: what a change would do, which rules do nothing, and who may talk to whom.
+//! Analyzes policies over all possible connections: which verdicts a change would alter ([`differences()`]), which
+//! rules have no effect ([`lint()`]), and which connections are allowed ([`edges`]).
 //!
-//! The written rules are asked, as `explain` does. Parties that no rule distinguishes are one group, and each rule is asked once
-//! for all groups that it does not distinguish.
+//! Like `explain`, the analysis evaluates the rules directly and does not use the compiled tables. To keep this
+//! affordable, parties (pods, nodes and addresses) that no rule distinguishes form one group, and an endpoint's rules
+//! are evaluated only once for all groups that those rules treat alike.
 
+mod address_names;
 mod differences;
+mod evaluator;
 mod graph;
 mod groups;
-mod inquiry;
+mod interner;
 mod lint;
-mod numbered;
 mod pairs;
 mod rows;
 mod sides;
 mod site;
 mod spans;
 mod unmatched;
-mod words;
 
 use std::net::IpAddr;
 
@@ -24,6 +26,7 @@ use tartan_model::{Direction, Family, Verdict};
 use crate::form::PolicyId;
 use crate::{Rulebook, Selector};
 
+pub use address_names::{Words, words};
 pub use differences::{differences, differences_beside_open_ports};
 pub use graph::edges;
 pub use groups::groups_left_out;
@@ -31,118 +34,116 @@ pub use lint::lint;
 pub use rows::RuleNames;
 pub use site::{Site, UnknownParty};
 pub use unmatched::unmatched;
-pub use words::{Words, words};
 
-/// The most groups that are compared, or drawn.
+/// Maximum number of groups per address family that the analysis compares or draws.
 pub const MOST_GROUPS: usize = 1_000;
 
-/// A pod, a node or an address that opens connections, or serves them.
+/// A pod, a node or an IP address that can be the client or the server of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Party {
-    /// Its name: `shop/web` of a pod, `node:n1` of a node. An address that stands for others like it has itself as its name, as has
-    /// one that a node has on another link.
+    /// `shop/web` for a pod, `node:n1` for a node. The name is the IP address itself for a sample address (one that
+    /// represents a whole range), and for a node's address on an additional link.
     pub name: String,
-    /// Its addresses. The first of a family is the one that others call. A node calls pods with the last.
+    /// Within each family, clients connect to the first address. A node uses the last one as its source address towards
+    /// pods.
     pub addresses: Vec<IpAddr>,
-    /// The node's name, if it is one, or one of its addresses.
+    /// The node's name, if this party is a node or one of a node's addresses.
     pub node: Option<String>,
 }
 
-/// Rules, and everybody whom they may be about.
+/// A survey is the input of an analysis: one set of policies, and all parties that they may apply to.
 pub struct Survey<'a, K> {
-    /// The rules.
+    /// The policies to analyze.
     pub book: &'a Rulebook<K>,
-    /// Everybody. Names are unique.
+    /// All clients and servers to consider. Their names are unique.
     pub parties: &'a [Party],
-    /// Whose rules are asked about connections from one address to another: from the client's to the server's.
+    /// Given a client address and a server address, returns the ends at which policy is evaluated.
     pub asked: &'a dyn Fn(IpAddr, IpAddr) -> AskedEnds,
 }
 
-/// The ends of a connection whose rules are asked about it. `C` stands for a client.
+/// The ends of a connection at which policy is evaluated. `C` identifies a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AskedEnds<C = IpAddr> {
-    /// Neither: it is allowed whatever they say.
+    /// No policy is evaluated, so the connection is always allowed.
     Neither,
-    /// The client's only.
+    /// Only the client's egress policy is evaluated.
     Client,
-    /// Both. The server's rules see this client: a pod's connection may arrive with the address of its node.
+    /// Both ends are evaluated. The value is the client as the server's policy sees it: a pod's connection may be
+    /// masqueraded to the address of its node.
     Both(C),
 }
 
-/// Returns the ports of a node, by its name, that are open for everybody of a family whatever rules say: protocol, first and last port.
-/// The direction is the node's own.
+/// Returns the ports of the named node that stay open regardless of policy, as (protocol, first port, last port). The
+/// direction is from the node's point of view.
 pub type OpenPorts<'a> = &'a dyn Fn(&str, Direction, Family) -> Vec<(u8, u16, u16)>;
 
-/// A rule that decides, or the end of a tier.
+/// The rule that decides a verdict, or the tier's default action if no rule in the tier matched.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Decider {
-    /// Whose side: the client's egress or the server's ingress.
+pub struct DecidingRule {
+    /// Whether the client's egress policy or the server's ingress policy decides.
     pub direction: Direction,
-    /// The policy; at the end of a tier the first of those that are about the endpoint.
+    /// The policy that contains the rule. For a tier's default action, the tier's first policy that selects the
+    /// endpoint.
     pub policy: PolicyId,
-    /// The rule as it is written, counted from 0; None at the end of a tier.
+    /// Zero-based index of the rule in the policy object, or None for a tier's default action.
     pub rule: Option<usize>,
 }
 
-/// What another set of rules would change.
+/// The result of comparing two sets of policies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Differences {
-    /// Connections that would get another verdict.
+    /// Connections whose verdict would change.
     pub changes: Vec<Change>,
-    /// How many groups were not compared, as there are more than [`MOST_GROUPS`].
+    /// Number of groups that were not compared because they exceed [`MOST_GROUPS`].
     pub left_out: u64,
 }
 
-/// Connections that would get another verdict: from each of these to each of those.
+/// A verdict change that affects connections from every client in `from` to every server in `to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// The clients' names.
     pub from: Vec<String>,
-    /// The servers' names.
     pub to: Vec<String>,
-    /// The protocol above IP (IANA).
+    /// IANA protocol number.
     pub protocol: u8,
-    /// The servers' ports, first and last, in order; of ICMP types, times 256, and codes.
+    /// Server port ranges, inclusive and sorted. For ICMP, a port encodes the message as `type * 256 + code`.
     pub ports: Vec<(u16, u16)>,
-    /// What becomes of them now.
+    /// The verdict under the current policies.
     pub before: Verdict,
-    /// What would.
+    /// The verdict under the new policies.
     pub after: Verdict,
-    /// The only calls that are allowed in them now, as `GET /api/**`; all of them if there is none here.
+    /// The HTTP requests that the current policies allow, such as `GET /api/**`. Empty if requests are not restricted.
     pub calls_before: Vec<String>,
-    /// Those that would be.
+    /// The HTTP requests that the new policies allow. Empty if requests are not restricted.
     pub calls_after: Vec<String>,
-    /// What would decide; None if nothing would, so that they are allowed.
-    pub by: Option<Decider>,
+    /// The rule that decides under the new policies. None if no rule decides, in which case the connections are
+    /// allowed.
+    pub by: Option<DecidingRule>,
 }
 
-/// A rule that does not do what it seems to.
+/// A lint finding: a policy or rule that probably does not do what its author intended.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// The policy.
     pub policy: PolicyId,
-    /// The rule among those of its direction, counted from 0; None if it is the whole policy.
+    /// Zero-based index of the rule within its direction, or None if the finding concerns the whole policy.
     pub rule: Option<usize>,
-    /// What sort of finding it is: `RuleNeverDecides`, `SelectorMatchesNothing`, `AllowsEverything`, `NobodyAsks`,
+    /// The kind of finding: `RuleNeverDecides`, `SelectorMatchesNothing`, `AllowsEverything`, `NobodyAsks`,
     /// `HbonePortShut`, `AnswersDenied`, `GroupAddressDenied` or `AnalysisIncomplete`.
     pub code: &'static str,
-    /// What is wrong, and what to do.
+    /// Describes the problem and how to fix it.
     pub message: String,
-    /// The selector that nobody fits, if that is wrong.
+    /// For `SelectorMatchesNothing`, the selector in question.
     pub selector: Option<Selector>,
 }
 
-/// Connections that are allowed: from each of these to each of those.
+/// An edge of the connectivity graph: every client in `from` may connect to every server in `to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edge {
-    /// The clients' names.
     pub from: Vec<String>,
-    /// The servers' names.
     pub to: Vec<String>,
-    /// The protocol above IP (IANA).
+    /// IANA protocol number.
     pub protocol: u8,
-    /// The servers' ports, as in [`Change::ports`].
+    /// Server port ranges, encoded as in [`Change::ports`].
     pub ports: Vec<(u16, u16)>,
-    /// The only calls that are allowed in them, as in [`Change::calls_before`].
+    /// The allowed HTTP requests, such as `GET /api/**`. Empty if requests are not restricted.
     pub calls: Vec<String>,
 }

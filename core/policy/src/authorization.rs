@@ -1,5 +1,7 @@
-//! Istio's AuthorizationPolicy in the internal form (Istio, "Authorization Policy"). Istio's proxies judge these objects, too, and
-//! both have to agree. Here they also hold for pods without a proxy, and for those who go around it.
+//! Translates Istio's AuthorizationPolicy to the internal form (Istio, "Authorization Policy").
+//!
+//! Istio's proxies enforce the same objects, and traffic must be allowed by both Istio and Tartan. Tartan also enforces
+//! them for pods without a proxy, and for clients that bypass the proxy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,12 +21,13 @@ use crate::labels::{ACCOUNT, NAMESPACE, NAMESPACE_PREFIX};
 use crate::services::Services;
 use crate::{kubernetes, waypoint};
 
-/// A label and its value.
+/// A label key and its value.
 type Label = (&'static str, &'static str);
 
-/// Labels by which pods or namespaces become part of a mesh, with their value if that matters, and the label by which a pod of such a
-/// namespace stays out (Istio, "Installing the Sidecar", "Add workloads to an ambient mesh").
-const OF_MESH: [(&str, Option<&str>, Label); 4] = [
+/// The labels that add a pod or namespace to the mesh. Each entry has the key, the required value (None for any), and
+/// the label with which a pod opts out of its namespace's setting (Istio, "Installing the Sidecar", "Add workloads to
+/// an ambient mesh").
+const MESH_LABELS: [(&str, Option<&str>, Label); 4] = [
     (PROXY_LABEL, None, NO_SIDECAR),
     ("istio-injection", Some("enabled"), NO_SIDECAR),
     (REVISION, None, NO_SIDECAR),
@@ -33,7 +36,8 @@ const OF_MESH: [(&str, Option<&str>, Label); 4] = [
 const REVISION: &str = "istio.io/rev";
 const NO_SIDECAR: Label = ("sidecar.istio.io/inject", "false");
 
-/// The name of the tier that a policy is in; None of one that decides nothing itself.
+/// Returns the name of the policy's tier, or None for AUDIT and CUSTOM policies, which neither allow nor deny by
+/// themselves.
 pub(crate) fn tier_of(spec: &AuthorizationSpec) -> Option<&'static str> {
     match spec.action {
         AuthorizationAction::Allow => Some(Tier::ISTIO_ALLOW),
@@ -42,7 +46,7 @@ pub(crate) fn tier_of(spec: &AuthorizationSpec) -> Option<&'static str> {
     }
 }
 
-/// What a policy says; None if it is about no pods.
+/// Translates a policy to the internal form. Returns None if it cannot select any pod.
 pub(crate) fn policy(
     id: PolicyId,
     spec: &AuthorizationSpec,
@@ -50,14 +54,14 @@ pub(crate) fn policy(
     services: &Services,
 ) -> Option<Policy> {
     let namespace = id.namespace.clone()?;
-    // What one policy allows the tiers that follow may still deny.
+    // ALLOW becomes Pass, because later tiers may still deny the connection.
     let action = if spec.action == AuthorizationAction::Deny { Action::Deny } else { Action::Pass };
     let written = spec.rules.iter().enumerate();
     let written =
         written.flat_map(|(number, written)| rules(&Rule::new(number, action), written, spec, &namespace));
     let mut rules: Vec<Rule> = [proxy_ports(spec.rules.len())].into_iter().chain(written).collect();
     if action == Action::Pass {
-        // Istio is about TCP only.
+        // Istio's policies apply only to TCP, so pass all other protocols.
         rules.push(Rule { not_protocol: Some(TCP), ..Rule::new(spec.rules.len(), action) });
     }
     Some(Policy {
@@ -71,7 +75,8 @@ pub(crate) fn policy(
     })
 }
 
-/// Passes the ports that Istio's proxy serves itself. Istio does not capture them, so its policies do not hold there.
+/// Returns a rule that passes the ports that Istio's proxy serves itself. Istio does not intercept these ports, so its
+/// policies do not apply to them.
 fn proxy_ports(number: usize) -> Rule {
     let any_of = PROXY_PORTS.iter().map(|port| Ports::Range(*port, *port)).collect();
     let server = PortSet { any_of: Some(any_of), none_of: Vec::new() };
@@ -83,12 +88,12 @@ fn proxy_ports(number: usize) -> Rule {
     }
 }
 
-/// Whether a rule is the one that [`policy`] adds for the proxy's ports.
+/// Returns true for the implicit rule that [`policy`] adds for the proxy's own ports.
 pub(crate) fn is_implied(policy: &Policy, rule: &Rule) -> bool {
     rule.own.is_some() && [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY].contains(&policy.tier.name.as_str())
 }
 
-/// The Services whose pods a policy is about.
+/// Returns the Services in the policy's `targetRefs`.
 pub(crate) fn services_of(spec: &AuthorizationSpec, namespace: &Name) -> BTreeSet<ObjectName> {
     let services = spec.target_refs.iter().filter(|target| is_service(target));
     services.map(|target| within(namespace, &target.name)).collect()
@@ -102,8 +107,9 @@ fn within(namespace: &Name, name: &Name) -> ObjectName {
     ObjectName { namespace: Some(namespace.clone()), name: name.clone() }
 }
 
-/// The pods that a policy is about. Those of the root namespace are about the whole mesh, but not about pods that are no part of it,
-/// such as those that serve the cluster's DNS. Waypoints go by policies with `targetRefs` only.
+/// Returns the selector for the pods that a policy applies to. A policy in the root namespace applies to the whole
+/// mesh, but not to pods outside the mesh, such as the cluster's DNS servers. Waypoints enforce only policies with
+/// `targetRefs`.
 fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> Option<Selector> {
     if !spec.target_refs.is_empty() {
         let pods = |target: &TargetRef| match (target.group.as_str(), target.kind.as_str()) {
@@ -116,58 +122,61 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
     if namespace.as_str() != ROOT_NAMESPACE {
         return Some(with_labels(&spec.selector, kubernetes::within(namespace, waypoint::of_none())));
     }
-    let own_or_inherited = |(label, value, (key, out)): (&str, Option<&str>, Label)| {
+    let own_or_inherited = |(label, value, (key, opt_out)): (&str, Option<&str>, Label)| {
         let has = |label: String| match value {
             Some(value) => Selector::Is(label, value.into()),
             None => Selector::Has(label),
         };
-        let stays = Selector::IsNot(key.into(), out.into());
-        // Istio's own pods have the label of their revision, and no proxy.
-        let own = if label == REVISION { has(label.into()).and(stays.clone()) } else { has(label.into()) };
-        [own, has(format!("{NAMESPACE_PREFIX}{label}")).and(stays)]
+        let not_opted_out = Selector::IsNot(key.into(), opt_out.into());
+        // Istio's control plane pods have the revision label but no proxy, so honor the opt-out label here too.
+        let own =
+            if label == REVISION { has(label.into()).and(not_opted_out.clone()) } else { has(label.into()) };
+        [own, has(format!("{NAMESPACE_PREFIX}{label}")).and(not_opted_out)]
     };
-    let of_mesh = Selector::Or(OF_MESH.into_iter().flat_map(own_or_inherited).collect());
-    let of_mesh = Selector::Has(NAMESPACE.into()).and(of_mesh).and(waypoint::of_none());
-    Some(with_labels(&spec.selector, of_mesh))
+    let in_mesh = Selector::Or(MESH_LABELS.into_iter().flat_map(own_or_inherited).collect());
+    let in_mesh = Selector::Has(NAMESPACE.into()).and(in_mesh).and(waypoint::of_none());
+    Some(with_labels(&spec.selector, in_mesh))
 }
 
-/// What a source asks of a client.
+/// The conditions that one `source` of a rule places on the client.
 struct Client {
-    /// By its address.
+    /// Condition for a client that is identified by its address.
     remote: Remote,
-    /// By its certificate, if it asks for a name.
+    /// Condition for a client that is identified by its certificate. None unless the source requires a principal,
+    /// service account or namespace.
     certificate: Option<Selector>,
-    /// It asks for something else, too.
-    is_left: bool,
+    /// True if the source has further conditions that only Istio's proxy can evaluate.
+    needs_istio: bool,
 }
 
-/// The rules that stand for one that is written: for each operation one about addresses, and one about certificates for each
-/// source.
+/// Expands one Istio rule into internal rules. Each operation yields rules that match clients by address, plus one rule
+/// per source that matches clients by certificate.
 fn rules(rule: &Rule, written: &AuthorizationRule, spec: &AuthorizationSpec, namespace: &Name) -> Vec<Rule> {
-    let is_left = !spec.others.is_empty() || !written.when.is_empty() || !written.others.is_empty();
+    let needs_istio = !spec.others.is_empty() || !written.when.is_empty() || !written.others.is_empty();
     let clients: Vec<Client> = written.from.iter().map(|source| client(source, namespace)).collect();
     let everything = [Operation::default()];
     let operations = if written.to.is_empty() { everything.as_slice() } else { written.to.as_slice() };
     let mut rules = Vec::new();
     for operation in operations {
         let traffic = traffic(operation, rule.action, spec.target_refs.is_empty());
-        let about = |is_left_too: bool| Rule {
+        let base_rule = |source_needs_istio: bool| Rule {
             traffic: Some(vec![traffic.clone()]),
-            call: call(operation, is_left || is_left_too),
+            call: call(operation, needs_istio || source_needs_istio),
             ..rule.clone()
         };
         if clients.is_empty() {
-            rules.push(about(false));
+            rules.push(base_rule(false));
         }
-        for is_left_too in [false, true] {
-            let alike = || clients.iter().filter(move |client| client.is_left == is_left_too);
+        for source_needs_istio in [false, true] {
+            let alike = || clients.iter().filter(move |client| client.needs_istio == source_needs_istio);
             let remotes: Vec<Remote> = alike().map(|client| client.remote.clone()).collect();
-            let about = about(is_left_too);
-            let by_certificate = alike()
-                .filter_map(|client| Some(about.by_certificate(&client.remote, client.certificate.clone()?)));
+            let base_rule = base_rule(source_needs_istio);
+            let by_certificate = alike().filter_map(|client| {
+                Some(base_rule.by_certificate(&client.remote, client.certificate.clone()?))
+            });
             let by_certificate: Vec<Rule> = by_certificate.collect();
             if !remotes.is_empty() {
-                rules.push(Rule { remotes: Some(remotes), ..about });
+                rules.push(Rule { remotes: Some(remotes), ..base_rule });
             }
             rules.extend(by_certificate);
         }
@@ -175,9 +184,14 @@ fn rules(rule: &Rule, written: &AuthorizationRule, spec: &AuthorizationSpec, nam
     rules
 }
 
-/// In ambient mode calls to any port come in tunnels, and the node's ztunnel judges by ports. So rules that tell ports apart do not
-/// shut that of tunnels. ztunnel does not know policies with `targetRefs`, so one of these that denies all other ports denies tunnels,
-/// too. The others leave them open: their waypoint may be named by a Service's label, which is not read, and would be shut out.
+/// Translates an operation's port conditions.
+///
+/// In ambient mode, connections to every port arrive in HBONE tunnels, and the node's ztunnel enforces the port
+/// conditions. A rule with port conditions must therefore leave the HBONE port open.
+///
+/// The exception is a DENY policy with `targetRefs` and `notPorts`. ztunnel ignores policies with `targetRefs`, so this
+/// one blocks the HBONE port too. ALLOW policies with `targetRefs` leave the port open: their waypoint may be set by a
+/// Service label, which Tartan does not read, and that waypoint would be locked out.
 fn traffic(operation: &Operation, action: Action, is_known_to_ztunnel: bool) -> Traffic {
     let ranges = |ports: &[u16]| ports.iter().map(|port| Ports::Range(*port, *port)).collect::<Vec<Ports>>();
     let (mut any_of, mut none_of) = (ranges(&operation.ports), ranges(&operation.not_ports));
@@ -190,18 +204,18 @@ fn traffic(operation: &Operation, action: Action, is_known_to_ztunnel: bool) -> 
     Traffic { protocol: TCP, server, client: PortSet::default() }
 }
 
-fn call(operation: &Operation, is_left: bool) -> Option<Arc<CallMatch>> {
+fn call(operation: &Operation, needs_istio: bool) -> Option<Arc<CallMatch>> {
     let texts = |any_of: &[String], none_of: &[String], pattern: fn(&str) -> Pattern| {
         let patterns = |texts: &[String]| texts.iter().map(|text| pattern(text)).collect();
         TextMatch { any_of: patterns(any_of), none_of: patterns(none_of) }
     };
-    let asked = CallMatch {
+    let request_match = CallMatch {
         methods: texts(&operation.methods, &operation.not_methods, pattern),
         paths: texts(&operation.paths, &operation.not_paths, path_pattern),
         hosts: texts(&operation.hosts, &operation.not_hosts, |host| pattern(&host.to_ascii_lowercase())),
-        is_left_to_istio: is_left || !operation.others.is_empty(),
+        is_left_to_istio: needs_istio || !operation.others.is_empty(),
     };
-    (asked != CallMatch::default()).then(|| Arc::new(without_escapes(asked)))
+    (request_match != CallMatch::default()).then(|| Arc::new(without_escapes(request_match)))
 }
 
 fn pattern(text: &str) -> Pattern {
@@ -222,11 +236,11 @@ fn path_pattern(text: &str) -> Pattern {
 }
 
 fn client(source: &Source, namespace: &Name) -> Client {
-    let mut is_left = !source.others.is_empty();
+    let mut needs_istio = !source.others.is_empty();
     let account = |text: &str| Some(account(text, namespace));
     let mut listed = |texts: &[String], selector: &dyn Fn(&str) -> Option<Selector>| {
         let selectors: Option<Vec<Selector>> = texts.iter().map(|text| selector(text)).collect();
-        is_left |= selectors.is_none();
+        needs_istio |= selectors.is_none();
         one_of(selectors.unwrap_or_default())
     };
     let is = [
@@ -248,13 +262,13 @@ fn client(source: &Source, namespace: &Name) -> Client {
     let nets = (!source.ip_blocks.is_empty()).then(|| source.ip_blocks.clone());
     let not_nets = source.not_ip_blocks.clone();
     let remote = Remote { selector, not_selector, nets, not_nets, pods_only: true };
-    Client { remote, certificate, is_left }
+    Client { remote, certificate, needs_istio }
 }
 
-/// Selects what a principal names, `cluster.local/ns/NAMESPACE/sa/ACCOUNT`, of which a part may be left out at one end. None if it is
-/// of another form or domain.
+/// Converts a principal, `cluster.local/ns/NAMESPACE/sa/ACCOUNT`, to a selector. The principal may have a `*` wildcard
+/// at one end. Returns None for any other format or trust domain.
 fn principal(text: &str) -> Option<Selector> {
-    let lead = format!("{TRUST_DOMAIN}/ns/");
+    let prefix = format!("{TRUST_DOMAIN}/ns/");
     let has_account = Selector::Has(ACCOUNT.into());
     if let Some(end) = text.strip_prefix('*') {
         let Some((before, name)) = end.rsplit_once('/') else { return Some(label(ACCOUNT, text)) };
@@ -266,36 +280,36 @@ fn principal(text: &str) -> Option<Selector> {
         return match before.rsplit_once('/') {
             None => Some(account.and(label(NAMESPACE, &format!("*{before}")))),
             Some((domain, name)) => {
-                let is_own = lead.ends_with(&format!("{domain}/"));
+                let is_own = prefix.ends_with(&format!("{domain}/"));
                 is_own.then(|| account.and(label(NAMESPACE, name)))
             }
         };
     }
     let Some(begin) = text.strip_suffix('*') else {
-        let (namespace, name) = text.strip_prefix(&lead)?.split_once("/sa/")?;
+        let (namespace, name) = text.strip_prefix(&prefix)?.split_once("/sa/")?;
         return Some(label(NAMESPACE, namespace).and(label(ACCOUNT, name)));
     };
-    if lead.starts_with(begin) {
+    if prefix.starts_with(begin) {
         return Some(has_account);
     }
-    let begin = begin.strip_prefix(&lead)?;
-    let Some((namespace, behind)) = begin.split_once('/') else {
+    let begin = begin.strip_prefix(&prefix)?;
+    let Some((namespace, rest)) = begin.split_once('/') else {
         return Some(label(NAMESPACE, &format!("{begin}*")).and(has_account));
     };
     let namespace = label(NAMESPACE, namespace);
-    if "sa/".starts_with(behind) {
+    if "sa/".starts_with(rest) {
         return Some(namespace.and(has_account));
     }
-    Some(namespace.and(label(ACCOUNT, &format!("{}*", behind.strip_prefix("sa/")?))))
+    Some(namespace.and(label(ACCOUNT, &format!("{}*", rest.strip_prefix("sa/")?))))
 }
 
-/// Selects a service account, which is in the policy's namespace unless it names one.
+/// Converts `NAMESPACE/ACCOUNT` or `ACCOUNT` to a selector. The namespace defaults to the policy's.
 fn account(text: &str, namespace: &Name) -> Selector {
     let (namespace, name) = text.split_once('/').unwrap_or((namespace.as_str(), text));
     label(NAMESPACE, namespace).and(Selector::Is(ACCOUNT.into(), name.into()))
 }
 
-/// Selects by a label whose value may be written with a `*` at one end.
+/// Returns a selector that matches a label against `text`, which may have a `*` wildcard at one end.
 fn label(name: &str, text: &str) -> Selector {
     match pattern(text) {
         Pattern::Any => Selector::Has(name.into()),
@@ -305,7 +319,7 @@ fn label(name: &str, text: &str) -> Selector {
     }
 }
 
-/// Joins conditions, of which one has to hold; None if there is none.
+/// Combines selectors with OR. Returns None if the list is empty.
 fn one_of(mut selectors: Vec<Selector>) -> Option<Selector> {
     match selectors.len() {
         0 | 1 => selectors.pop(),

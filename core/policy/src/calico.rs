@@ -1,5 +1,5 @@
-//! Calico's policies and profiles in the internal form, with the selectors that `libcalico-go` makes of theirs
-//! (`lib/backend/syncersv1/updateprocessors`).
+//! Translates Calico's policies and profiles to the internal form. Selectors are rewritten in the same way as in
+//! `libcalico-go` (`lib/backend/syncersv1/updateprocessors`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::labels::{ACCOUNT, ACCOUNT_PREFIX, NAMESPACE, NAMESPACE_PREFIX};
 use crate::ports::{ICMP, WITH_PORTS};
 use crate::services::Services;
 
-/// What a policy says. In a service mesh clients may also be known by certificates.
+/// Translates a policy to the internal form. Set `has_certificates` in a service mesh, where a certificate can also
+/// identify a client.
 pub(crate) fn policy(
     id: PolicyId,
     spec: &CalicoPolicySpec,
@@ -28,9 +29,9 @@ pub(crate) fn policy(
     has_certificates: bool,
 ) -> Policy {
     let namespace = id.namespace.as_ref();
-    let of_accounts = written(spec.service_account_selector.as_ref()).map(on_accounts);
-    let of_namespaces = written(spec.namespace_selector.as_ref()).map(on_namespaces);
-    let own = written(spec.selector.as_ref()).cloned();
+    let of_accounts = parsed(spec.service_account_selector.as_ref()).map(on_accounts);
+    let of_namespaces = parsed(spec.namespace_selector.as_ref()).map(on_namespaces);
+    let own = parsed(spec.selector.as_ref()).cloned();
     let selectors = [own, of_accounts, of_namespaces].into_iter().flatten();
     let selector = selectors.fold(Selector::All, Selector::and);
     let rules = |kind, direction: Direction, rules: &[CalicoRule]| {
@@ -52,7 +53,7 @@ pub(crate) fn policy(
     }
 }
 
-/// The rules of a profile. They are about those endpoints that name it.
+/// Translates a profile's rules. They apply to the endpoints that list the profile, not to a selector.
 pub(crate) fn profile(id: PolicyId, spec: &ProfileSpec, services: &Services) -> Policy {
     Policy {
         id,
@@ -65,7 +66,7 @@ pub(crate) fn profile(id: PolicyId, spec: &ProfileSpec, services: &Services) -> 
     }
 }
 
-/// The Services that rules name.
+/// Returns the Services that these rules refer to.
 pub(crate) fn services_of<'a>(
     rules: impl IntoIterator<Item = &'a CalicoRule>,
     namespace: Option<&Name>,
@@ -104,15 +105,17 @@ fn rules(
     rules.collect()
 }
 
-/// The same rule about clients whose certificates name their service accounts, if it asks for these and for no other labels.
+/// Returns a variant of the rule that matches the service account in the client's certificate. Returns None unless the
+/// rule matches on service accounts and has no pod selector or Service.
 fn by_certificate(rule: &Rule, client: &EntityRule) -> Option<Rule> {
-    let asks_more = client.selector.is_some() || client.not_selector.is_some() || client.services.is_some();
-    client.service_accounts.as_ref().filter(|_| !asks_more)?;
+    let has_other_conditions =
+        client.selector.is_some() || client.not_selector.is_some() || client.services.is_some();
+    client.service_accounts.as_ref().filter(|_| !has_other_conditions)?;
     let remote = rule.remotes.as_ref()?.first()?;
     Some(rule.by_certificate(remote, remote.selector.clone()?))
 }
 
-/// A rule becomes one for each port of the Service that it names.
+/// Translates one rule. An egress rule that refers to a Service becomes one rule per Service port.
 fn rule(
     number: usize,
     written: &CalicoRule,
@@ -135,47 +138,48 @@ fn rule(
         ..Rule::new(number, written.action.into())
     };
     let rule = if rule.call.is_some() { rule.about_tcp() } else { rule };
-    let about = |remotes| Rule { remotes: Some(remotes), ..rule.clone() };
+    let with_peers = |remotes| Rule { remotes: Some(remotes), ..rule.clone() };
     if families.is_empty() {
-        return vec![about(Vec::new())];
+        return vec![with_peers(Vec::new())];
     }
     let Some(service) = service_of(peer, namespace) else { return vec![rule] };
     if direction == Direction::Ingress {
-        return vec![about(services.members(&service))];
+        return vec![with_peers(services.members(&service))];
     }
-    let is_asked =
+    let has_protocol =
         |traffic: &Traffic| written.protocol.is_none_or(|ProtocolNumber(number)| number == traffic.protocol);
-    let servers = services.servers(&service).into_iter().filter(|(traffic, _)| is_asked(traffic));
+    let servers = services.servers(&service).into_iter().filter(|(traffic, _)| has_protocol(traffic));
     let of_port = |(traffic, server)| {
         let traffic = Traffic { client: port_set(&written.source), ..traffic };
-        Rule { traffic: Some(vec![traffic]), ..about(vec![server]) }
+        Rule { traffic: Some(vec![traffic]), ..with_peers(vec![server]) }
     };
     let all: Vec<Rule> = servers.map(of_port).collect();
-    if all.is_empty() { vec![about(Vec::new())] } else { all }
+    if all.is_empty() { vec![with_peers(Vec::new())] } else { all }
 }
 
-/// The families that a rule is about. As in Calico, a list of ranges of the other family only leaves nothing of it, also if
-/// it says where an end is not.
+/// Returns the address families that a rule can match. As in Calico, a CIDR list without any entry of a family disables
+/// the rule for that family. This also holds for `notNets`.
 fn families(rule: &CalicoRule) -> Vec<Family> {
     let (source, destination) = (&rule.source, &rule.destination);
     let lists = [&source.nets, &source.not_nets, &destination.nets, &destination.not_nets];
     let has =
         |family: Family, nets: &[Cidr]| nets.is_empty() || nets.iter().any(|net| net.family() == family);
-    let is_about = |family: &Family| {
+    let can_match = |family: &Family| {
         rule.ip_version.is_none_or(|only| only == *family) && lists.iter().all(|nets| has(*family, nets))
     };
-    Family::ALL.into_iter().filter(is_about).collect()
+    Family::ALL.into_iter().filter(can_match).collect()
 }
 
-/// Without a protocol, ports have names only: they are those of any protocol.
+/// Translates a rule's protocol, port and ICMP conditions. A rule without a protocol can only have named ports, and
+/// these match in any protocol that has ports.
 fn traffic(rule: &CalicoRule) -> Option<Vec<Traffic>> {
     let client = port_set(&rule.source);
     let server = port_set(&rule.destination);
     let of = |protocol| Traffic { protocol, server: server.clone(), client: client.clone() };
     match rule.protocol {
         Some(ProtocolNumber(protocol)) if ICMP.contains(&protocol) => {
-            let any_of = rule.icmp.as_ref().map(|icmp| vec![messages(icmp)]);
-            let none_of = rule.not_icmp.iter().filter(|icmp| icmp.kind.is_some()).map(messages).collect();
+            let any_of = rule.icmp.as_ref().map(|icmp| vec![icmp_ports(icmp)]);
+            let none_of = rule.not_icmp.iter().filter(|icmp| icmp.kind.is_some()).map(icmp_ports).collect();
             Some(vec![Traffic { server: PortSet { any_of, none_of }, ..of(protocol) }])
         }
         Some(ProtocolNumber(protocol)) => Some(vec![of(protocol)]),
@@ -189,8 +193,8 @@ fn port_set(end: &EntityRule) -> PortSet {
     PortSet { any_of: (!end.ports.is_empty()).then(|| all(&end.ports)), none_of: all(&end.not_ports) }
 }
 
-/// Types and codes as ports.
-fn messages(icmp: &IcmpMatch) -> Ports {
+/// Encodes an ICMP type and code as a port range.
+fn icmp_ports(icmp: &IcmpMatch) -> Ports {
     match (icmp.kind, icmp.code) {
         (None, _) => Ports::ALL,
         (Some(kind), None) => Ports::Range(u16::from_be_bytes([kind, 0]), u16::from_be_bytes([kind, 255])),
@@ -201,20 +205,22 @@ fn messages(icmp: &IcmpMatch) -> Ports {
     }
 }
 
-/// What an end has to be; None is everybody. In a policy of a namespace it is in there as soon as anything is said of its
-/// labels.
+/// Translates the conditions on one end of a connection. Returns None if they match any address. In a namespaced
+/// policy, any label condition limits the match to the policy's namespace, unless there is a namespace selector.
 fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<Remote> {
     let accounts = end.service_accounts.as_ref().and_then(accounts);
-    let not_selector = written(end.not_selector.as_ref()).cloned();
-    let said = accounts.into_iter().chain(written(end.selector.as_ref()).cloned());
-    let said = said.reduce(Selector::and);
-    let of_namespaces = match (written(end.namespace_selector.as_ref()), namespace) {
+    let not_selector = parsed(end.not_selector.as_ref()).cloned();
+    let selector_parts = accounts.into_iter().chain(parsed(end.selector.as_ref()).cloned());
+    let selector_parts = selector_parts.reduce(Selector::and);
+    let of_namespaces = match (parsed(end.namespace_selector.as_ref()), namespace) {
         (Some(namespaces), _) => Some(on_namespaces(namespaces)),
-        (None, Some(own)) if said.is_some() || not_selector.is_some() => Some(within(own, Selector::All)),
+        (None, Some(own)) if selector_parts.is_some() || not_selector.is_some() => {
+            Some(within(own, Selector::All))
+        }
         (None, _) => None,
     };
     let remote = Remote {
-        selector: of_namespaces.into_iter().chain(said).reduce(Selector::and),
+        selector: of_namespaces.into_iter().chain(selector_parts).reduce(Selector::and),
         not_selector,
         nets: (!end.nets.is_empty()).then(|| end.nets.clone()),
         not_nets: end.not_nets.clone(),
@@ -223,13 +229,13 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<Remote> {
     (remote != Remote::default()).then_some(remote)
 }
 
-fn accounts(asked: &ServiceAccountMatch) -> Option<Selector> {
-    let names = asked.names.iter().map(ToString::to_string).collect();
-    let named = (!asked.names.is_empty()).then(|| Selector::In(ACCOUNT.into(), names));
-    written(asked.selector.as_ref()).map(on_accounts).into_iter().chain(named).reduce(Selector::and)
+fn accounts(account_match: &ServiceAccountMatch) -> Option<Selector> {
+    let names = account_match.names.iter().map(ToString::to_string).collect();
+    let named = (!account_match.names.is_empty()).then(|| Selector::In(ACCOUNT.into(), names));
+    parsed(account_match.selector.as_ref()).map(on_accounts).into_iter().chain(named).reduce(Selector::and)
 }
 
-/// The Service that an end is behind; without a namespace it is in that of the policy.
+/// Returns the Service that a source or destination refers to. Its namespace defaults to the policy's.
 fn service_of(end: &EntityRule, namespace: Option<&Name>) -> Option<ObjectName> {
     let ObjectName { namespace: of, name } = end.services.clone()?;
     Some(ObjectName { namespace: of.or_else(|| namespace.cloned()), name })
@@ -243,6 +249,6 @@ fn on_accounts(selector: &Selector) -> Selector {
     selector.on_owner(ACCOUNT_PREFIX, ACCOUNT)
 }
 
-fn written(selector: Option<&ObjectSelector>) -> Option<&Selector> {
+fn parsed(selector: Option<&ObjectSelector>) -> Option<&Selector> {
     selector.map(ObjectSelector::selector)
 }

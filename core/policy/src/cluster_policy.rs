@@ -1,5 +1,5 @@
-//! Kubernetes' ClusterNetworkPolicy in the internal form. It is about pods only, and leaves it to those that follow what
-//! none of its rules is about.
+//! Translates Kubernetes' ClusterNetworkPolicy to the internal form. Such a policy applies only to pods, and traffic
+//! that none of its rules match continues to the next policy.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::kubernetes::{of_namespaces, pods, pods_with, traffic};
 use crate::labels::NAMESPACE;
 use crate::ports::WITH_PORTS;
 
-/// The name of the tier that policies are in.
+/// Returns the name of the policy's tier.
 pub(crate) fn tier_of(spec: &ClusterPolicySpec) -> &'static str {
     match spec.tier {
         ClusterTier::Admin => Tier::ADMIN,
@@ -23,7 +23,7 @@ pub(crate) fn tier_of(spec: &ClusterPolicySpec) -> &'static str {
     }
 }
 
-/// What a policy says.
+/// Translates a policy to the internal form.
 pub(crate) fn policy(id: PolicyId, spec: &ClusterPolicySpec, tier: Tier) -> Policy {
     let rules = |rules: &[ClusterRule]| {
         let rules = rules.iter().enumerate().map(|(number, written)| rule(number, written));
@@ -33,7 +33,7 @@ pub(crate) fn policy(id: PolicyId, spec: &ClusterPolicySpec, tier: Tier) -> Poli
         id,
         tier,
         order: Order::from(f64::from(spec.priority)),
-        // Host endpoints have no namespace.
+        // Requiring a namespace excludes host endpoints.
         selector: Selector::Has(NAMESPACE.into()).and(subject(&spec.subject)),
         stages: BTreeSet::from([Stage::Local]),
         ingress: rules(&spec.ingress),
@@ -41,21 +41,21 @@ pub(crate) fn policy(id: PolicyId, spec: &ClusterPolicySpec, tier: Tier) -> Poli
     }
 }
 
-/// How many rules of a policy are not understood.
-pub(crate) fn closed(spec: &ClusterPolicySpec) -> usize {
-    spec.ingress.iter().chain(&spec.egress).filter(|rule| !is_understood(rule)).count()
+/// Returns the number of rules that fail closed because they have unsupported fields.
+pub(crate) fn count_unsupported_rules(spec: &ClusterPolicySpec) -> usize {
+    spec.ingress.iter().chain(&spec.egress).filter(|rule| !is_supported(rule)).count()
 }
 
-/// A peer or a protocol without a known field comes from a newer API. The documentation of its types wants such rules to
-/// fail closed.
-fn is_understood(rule: &ClusterRule) -> bool {
+/// Returns false if a peer or protocol has no known field, which means that it comes from a newer API version. The
+/// API's documentation requires such rules to fail closed.
+fn is_supported(rule: &ClusterRule) -> bool {
     !rule.peers.is_empty()
         && !rule.peers.contains(&ClusterPeer::Unknown)
         && !rule.protocols.contains(&ClusterProtocol::Unknown)
 }
 
 fn rule(number: usize, written: &ClusterRule) -> Rule {
-    match (is_understood(written), written.action) {
+    match (is_supported(written), written.action) {
         (true, _) => Rule {
             traffic: (!written.protocols.is_empty())
                 .then(|| written.protocols.iter().flat_map(of_protocol).collect()),
@@ -92,6 +92,8 @@ fn remote(peer: &ClusterPeer) -> Option<Remote> {
 fn subject(subject: &ClusterSubject) -> Selector {
     match subject {
         ClusterSubject::Namespaces(namespaces) => of_namespaces(namespaces),
-        ClusterSubject::Pods { namespaces, pods: asked } => of_namespaces(namespaces).and(pods(asked)),
+        ClusterSubject::Pods { namespaces, pods: pod_selector } => {
+            of_namespaces(namespaces).and(pods(pod_selector))
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Kubernetes' NetworkPolicy in the internal form (Kubernetes API reference, NetworkPolicySpec).
+//! Translates Kubernetes' NetworkPolicy to the internal form (Kubernetes API reference, NetworkPolicySpec).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,10 @@ use crate::Selector;
 use crate::form::{Action, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic};
 use crate::labels::{NAMESPACE, NAMESPACE_PREFIX, own_label};
 
-/// Where Kubernetes' own policies stand in their tier, among those of other kinds.
+/// The `order` of Kubernetes NetworkPolicies, which places them among the other policies in their tier.
 const ORDER: f64 = 1000.0;
 
-/// What a policy of a namespace says.
+/// Translates a NetworkPolicy in `namespace` to the internal form.
 pub(crate) fn policy(id: PolicyId, namespace: &Name, spec: &PolicySpec, tier: Tier) -> Policy {
     let rules = |direction, rules: Vec<Rule>| spec.policy_types.contains(&direction).then_some(rules);
     let ingress = spec.ingress.iter().enumerate();
@@ -32,10 +32,10 @@ pub(crate) fn policy(id: PolicyId, namespace: &Name, spec: &PolicySpec, tier: Ti
 }
 
 fn allow(namespace: &Name, number: usize, peers: &[Peer], ports: &[PolicyPort]) -> Rule {
-    let asks_names = ports.iter().any(|port| matches!(port.ports, WrittenPorts::Named(_)));
+    let has_named_ports = ports.iter().any(|port| matches!(port.ports, WrittenPorts::Named(_)));
     let remotes = match peers {
-        [] if !asks_names => None,
-        // Nobody but a pod calls a port by a name.
+        [] if !has_named_ports => None,
+        // Only pods can match a named port in a NetworkPolicy.
         [] => Some(vec![Remote { pods_only: true, ..Remote::default() }]),
         _ => Some(peers.iter().map(|peer| remote(namespace, peer)).collect()),
     };
@@ -46,13 +46,13 @@ fn allow(namespace: &Name, number: usize, peers: &[Peer], ports: &[PolicyPort]) 
     }
 }
 
-/// Connections to ports of a protocol.
+/// Translates one entry of a rule's `ports` list.
 pub(crate) fn traffic(port: &PolicyPort) -> Traffic {
     let server = PortSet { any_of: Some(vec![ports(&port.ports)]), none_of: Vec::new() };
     Traffic { protocol: port.protocol.number(), server, client: PortSet::default() }
 }
 
-/// Ports as objects have them.
+/// Converts an API port specification to the internal form.
 pub(crate) fn ports(ports: &WrittenPorts) -> Ports {
     match ports {
         WrittenPorts::All => Ports::ALL,
@@ -69,56 +69,57 @@ fn remote(namespace: &Name, peer: &Peer) -> Remote {
             pods_only: true,
             ..Remote::default()
         },
-        Peer::Pods { namespaces, pods: asked } => {
-            let asked = asked.as_ref().map_or(Selector::All, pods);
+        Peer::Pods { namespaces, pods: pod_selector } => {
+            let pod_selector = pod_selector.as_ref().map_or(Selector::All, pods);
             pods_with(match namespaces {
-                None => within(namespace, asked),
-                Some(namespaces) => of_namespaces(namespaces).and(asked),
+                None => within(namespace, pod_selector),
+                Some(namespaces) => of_namespaces(namespaces).and(pod_selector),
             })
         }
     }
 }
 
-/// Pods with these labels.
+/// Returns a peer condition that matches the pods that `selector` selects.
 pub(crate) fn pods_with(selector: Selector) -> Remote {
     Remote { selector: Some(selector), pods_only: true, ..Remote::default() }
 }
 
-/// The same pods, only in a namespace.
+/// Restricts a selector to one namespace.
 pub(crate) fn within(namespace: &Name, selector: Selector) -> Selector {
     Selector::Is(NAMESPACE.into(), namespace.to_string()).and(selector)
 }
 
-/// Pods whose namespaces have these labels.
+/// Translates a namespace selector: it matches the pods whose namespace has these labels.
 pub(crate) fn of_namespaces(written: &LabelSelector) -> Selector {
     selector(written, |label| format!("{NAMESPACE_PREFIX}{label}"))
 }
 
-/// Pods that have these labels themselves.
+/// Translates a pod selector: it matches the pods that have these labels themselves.
 pub(crate) fn pods(written: &LabelSelector) -> Selector {
     selector(written, |label| own_label(label).into_owned())
 }
 
-/// Those of some pods that have all these labels, as Services select them.
+/// Restricts `among` to the pods that have all these labels, as a Service's selector does.
 pub(crate) fn with_labels(labels: &BTreeMap<String, String>, among: Selector) -> Selector {
     let is = labels.iter().map(|(label, value)| Selector::Is(own_label(label).into_owned(), value.clone()));
     is.fold(among, Selector::and)
 }
 
-/// A label selector, with what its labels are called here.
-fn selector(written: &LabelSelector, called: impl Fn(&str) -> String) -> Selector {
+/// Translates a label selector. `internal_key` maps each label key to the key that the engine uses for it.
+fn selector(written: &LabelSelector, internal_key: impl Fn(&str) -> String) -> Selector {
     let is = written
         .match_labels
         .iter()
-        .map(|(label, value)| Selector::Is(called(label.as_str()), value.as_str().to_owned()));
-    let asks = written.match_expressions.iter().map(|asked| expression(called(asked.key.as_str()), asked));
-    is.chain(asks).fold(Selector::All, Selector::and)
+        .map(|(label, value)| Selector::Is(internal_key(label.as_str()), value.as_str().to_owned()));
+    let expressions =
+        written.match_expressions.iter().map(|it| expression(internal_key(it.key.as_str()), it));
+    is.chain(expressions).fold(Selector::All, Selector::and)
 }
 
-fn expression(label: String, asked: &Requirement) -> Selector {
+fn expression(label: String, requirement: &Requirement) -> Selector {
     let values =
-        || -> BTreeSet<String> { asked.values.iter().map(|value| value.as_str().to_owned()).collect() };
-    match asked.operator {
+        || -> BTreeSet<String> { requirement.values.iter().map(|value| value.as_str().to_owned()).collect() };
+    match requirement.operator {
         Operator::In => Selector::In(label, values()),
         Operator::NotIn => Selector::NotIn(label, values()),
         Operator::Exists => Selector::Has(label),

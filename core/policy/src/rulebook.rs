@@ -1,10 +1,11 @@
-//! All objects that policies are made of, in whatever language, and the engine that they feed.
+//! Stores the policy objects of all supported APIs (Kubernetes, Calico and Istio), translates them to the internal
+//! form, and passes them to the [`Engine`].
 
-mod distinctions;
+mod criteria;
+mod invalidation;
 mod objects;
-mod remarks;
 mod service_mesh;
-mod touched;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,8 +18,8 @@ use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 
-use self::distinctions::Distinctions;
-use self::objects::{in_force, network_set, services_of, takes_effect, tier_of};
+use self::criteria::MatchCriteria;
+use self::objects::{enforced_id, network_set, services_of, takes_effect, tier_of};
 use crate::engine::{Changes, Engine, Key};
 use crate::explain::{Explanation, Flow};
 use crate::form::{Direction, End, Endpoint, Kind, Policy, PolicyId, Tier};
@@ -28,37 +29,37 @@ use crate::ranges::AddressRanges;
 use crate::services::Services;
 use crate::{authorization, calico, cluster_policy, kubernetes};
 
-pub use self::distinctions::Traits;
-pub(crate) use self::objects::asks_requests;
+pub use self::criteria::Traits;
+pub use self::invalidation::Touched;
+pub(crate) use self::objects::has_http_rules;
 pub use self::objects::host_endpoint;
-pub use self::remarks::Remark;
-pub(crate) use self::remarks::asking;
-pub use self::touched::Touched;
+pub use self::warnings::Remark;
+pub(crate) use self::warnings::count_request_rules;
 
-/// Objects of all languages, and what they come to. `K` tells endpoints apart.
+/// All policy objects, together with the engine that compiles them. `K` is the key that identifies an endpoint.
 #[derive(Debug, Clone)]
 pub struct Rulebook<K> {
     engine: Engine<K>,
     objects: BTreeMap<(PolicyObjectKind, ObjectName), Arc<PolicyObject>>,
     network_policies: BTreeMap<PolicyName, Arc<NetworkPolicy>>,
     services: Services,
-    /// Backends of Services that rules name.
+    /// Keys of the network sets that hold the backends of Services that rules refer to.
     backends: BTreeSet<SetKey<K>>,
-    /// Host endpoints without the labels of their profiles.
+    /// Host endpoints as they were set, before the labels of their profiles are added.
     hosts: BTreeMap<K, Endpoint>,
     stale: Stale,
-    /// Staged policies are enforced.
+    /// True if this rulebook enforces staged policies, as a preview. See [`Rulebook::staged`].
     is_staged: bool,
-    /// Rules may ask about calls and certificates, and AuthorizationPolicies count.
+    /// True if rules may match HTTP requests and client certificates, and AuthorizationPolicies are enforced.
     has_service_mesh: bool,
-    /// The addresses that only pods have.
+    /// The pod address pools, without the addresses that nodes have in them.
     pools: AddressRanges,
     touched: Touched,
-    /// What rules tell apart, once somebody has asked.
-    distinctions: OnceLock<Arc<Distinctions>>,
+    /// Lazily computed summary of the selectors, ranges and ports that the rules use.
+    criteria: OnceLock<Arc<MatchCriteria>>,
 }
 
-/// What the engine has to hear of.
+/// Objects that have changed but have not been passed to the engine yet.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Stale {
     policies: BTreeSet<PolicyId>,
@@ -66,7 +67,7 @@ struct Stale {
     profiles: BTreeSet<Name>,
     services: BTreeSet<ObjectName>,
     sets: BTreeSet<(PolicyObjectKind, ObjectName)>,
-    /// The service mesh counts, or does not any more.
+    /// True if service mesh support was switched on or off.
     service_mesh: bool,
 }
 
@@ -84,13 +85,13 @@ impl<K> Default for Rulebook<K> {
             has_service_mesh: false,
             pools: AddressRanges::default(),
             touched: Touched::default(),
-            distinctions: OnceLock::new(),
+            criteria: OnceLock::new(),
         }
     }
 }
 
 impl<K: Key> Rulebook<K> {
-    /// Learns a NetworkPolicy of Kubernetes, or that there is none of this name any more. It takes effect with
+    /// Adds, replaces or (with None) removes a Kubernetes NetworkPolicy. The change takes effect at the next
     /// [`Rulebook::settle`].
     pub fn put_network_policy(&mut self, name: &PolicyName, policy: Option<Arc<NetworkPolicy>>) {
         if self.network_policies.get(name) == policy.as_ref() {
@@ -104,8 +105,8 @@ impl<K: Key> Rulebook<K> {
         self.stale.policies.insert(PolicyId { name, namespace, kind: Kind::NetworkPolicy });
     }
 
-    /// Learns any other object, or that it is gone. It takes effect with [`Rulebook::settle`], whatever order objects come
-    /// in.
+    /// Adds, replaces or (with None) removes a policy object other than a Kubernetes NetworkPolicy. The change takes
+    /// effect at the next [`Rulebook::settle`]. Objects may arrive in any order.
     pub fn put(&mut self, kind: PolicyObjectKind, name: &ObjectName, object: Option<Arc<PolicyObject>>) {
         let key = (kind, name.clone());
         if self.objects.get(&key) == object.as_ref() {
@@ -123,7 +124,7 @@ impl<K: Key> Rulebook<K> {
             | PolicyObjectKind::StagedGlobalNetworkPolicy
             | PolicyObjectKind::StagedKubernetesNetworkPolicy => {
                 let id = PolicyId::of(kind, name);
-                stale.policies.extend([in_force(&id), id]);
+                stale.policies.extend([enforced_id(&id), id]);
             }
             PolicyObjectKind::Tier => {
                 stale.tiers.insert(name.name.to_string());
@@ -152,8 +153,8 @@ impl<K: Key> Rulebook<K> {
         };
     }
 
-    /// Learns the backends of a Service, or that they are not known any more. They win over the pods that a Service selects,
-    /// and take effect with [`Rulebook::settle`].
+    /// Sets or (with None) clears a Service's backends. Known backends take precedence over the pods that the Service's
+    /// selector matches. The change takes effect at the next [`Rulebook::settle`].
     pub fn put_backends(&mut self, service: &ObjectName, backends: Option<Vec<Backend>>) {
         if self.services.backends(service) != backends.as_deref() {
             self.services.put_backends(service, backends);
@@ -161,7 +162,7 @@ impl<K: Key> Rulebook<K> {
         }
     }
 
-    /// Learns the labels of a namespace, or that there is no such object.
+    /// Sets a namespace's labels. None means that the Namespace object does not exist.
     pub fn set_namespace(&mut self, name: &Name, labels: Option<LabelMap>) -> Changes<K> {
         if self.engine.namespace(name) != labels.as_ref() {
             self.touched = Touched::All;
@@ -169,7 +170,7 @@ impl<K: Key> Rulebook<K> {
         self.engine.set_namespace(name, labels)
     }
 
-    /// Learns the labels of a service account, or that there is no such object.
+    /// Sets a service account's labels. None means that the ServiceAccount object does not exist.
     pub fn set_account(&mut self, namespace: &Name, name: &str, labels: Option<LabelMap>) -> Changes<K> {
         if self.engine.account(namespace, name) != labels.as_ref() {
             self.touched = Touched::All;
@@ -177,7 +178,7 @@ impl<K: Key> Rulebook<K> {
         self.engine.set_account(namespace, name, labels)
     }
 
-    /// Learns an endpoint, or that it is gone. A host endpoint gets the labels of its profiles.
+    /// Adds, replaces or (with None) removes an endpoint. A host endpoint inherits the labels of its profiles.
     pub fn set_endpoint(&mut self, key: &K, endpoint: Option<Endpoint>) -> Changes<K> {
         let endpoint = match endpoint {
             Some(host) if host.is_host() => {
@@ -199,13 +200,14 @@ impl<K: Key> Rulebook<K> {
         self.engine.set_endpoint(key, endpoint)
     }
 
-    /// Learns which host endpoint judges connections at an address, where the links of a node tell; None if none does. Otherwise
-    /// it is that of those at the address which has the fewest.
+    /// Sets which host endpoint's policies apply at each address, as determined from the node's links. None means that
+    /// no host endpoint applies. At an address that is not in the map, the host endpoint with the fewest addresses
+    /// applies, among those that have the address.
     pub fn set_judging_hosts(&mut self, judging: BTreeMap<IpAddr, Option<K>>) {
         self.engine.set_judging_hosts(judging);
     }
 
-    /// Has everything take effect that was put, and returns what follows.
+    /// Applies all pending changes to the engine, and returns the parts of the compiled state that changed.
     pub fn settle(&mut self) -> Changes<K> {
         let mut changes = Changes::none();
         let stale = std::mem::take(&mut self.stale);
@@ -214,7 +216,7 @@ impl<K: Key> Rulebook<K> {
         }
         let has_rules = !stale.policies.is_empty() || !stale.tiers.is_empty() || !stale.profiles.is_empty();
         if has_rules || !stale.services.is_empty() || stale.service_mesh {
-            self.distinctions = OnceLock::new();
+            self.criteria = OnceLock::new();
             changes.extend(self.settle_backends());
         }
         for (kind, name) in &stale.sets {
@@ -233,43 +235,45 @@ impl<K: Key> Rulebook<K> {
         changes
     }
 
-    /// Sets the ranges of the pods that share a segment. It takes effect with the next [`Rulebook::settle`].
+    /// Sets the address ranges of the pods that share one Ethernet segment. The change takes effect at the next
+    /// [`Rulebook::settle`].
     pub fn set_segment(&mut self, ranges: Vec<tartan_model::Cidr>) {
         self.engine.set_segment(ranges);
     }
 
-    /// What everything comes to.
+    /// Returns the engine, which holds the compiled policies.
     pub fn engine(&self) -> &Engine<K> {
         &self.engine
     }
 
-    /// An object.
+    /// Returns the stored object with this kind and name.
     pub fn object(&self, kind: PolicyObjectKind, name: &ObjectName) -> Option<&Arc<PolicyObject>> {
         self.objects.get(&(kind, name.clone()))
     }
 
-    /// Every object but the NetworkPolicies of Kubernetes. Host endpoints and configurations are only kept: who has the
-    /// nodes makes endpoints of them.
+    /// Returns all objects except Kubernetes NetworkPolicies. HostEndpoint and configuration objects are only stored
+    /// here: the caller, which knows the nodes, turns them into endpoints.
     pub fn objects(&self) -> impl Iterator<Item = &Arc<PolicyObject>> {
         self.objects.values()
     }
 
-    /// Every policy in force, in the order of their names.
+    /// Returns all enforced policies, sorted by name.
     pub fn written(&self) -> impl Iterator<Item = &Policy> {
         self.engine.written()
     }
 
-    /// Why a connection may be or may not.
+    /// Returns the verdict for a connection and the rules that led to it.
     pub fn explain(&self, flow: &Flow) -> Explanation {
         self.engine.explain(flow)
     }
 
-    /// The same by the policies of one side only.
+    /// Explains a connection using only the client's egress policies or only the server's ingress policies.
     pub fn explain_side(&self, flow: &Flow, direction: Direction) -> Explanation {
         self.engine.explain_side(flow, direction)
     }
 
-    /// The same rules as if staged policies were in force; None if there are none that would change anything.
+    /// Returns a copy of the rulebook in which staged policies are enforced. Returns None if no staged policy sets or
+    /// deletes a policy.
     pub fn staged(&self) -> Option<Rulebook<K>> {
         let is_staged =
             |key: &(PolicyObjectKind, ObjectName)| self.staged_action(key).is_some_and(takes_effect);
@@ -280,12 +284,12 @@ impl<K: Key> Rulebook<K> {
         }
         let mut book = self.clone();
         book.is_staged = true;
-        book.stale.policies.extend(staged.iter().map(in_force).chain(staged.iter().cloned()));
+        book.stale.policies.extend(staged.iter().map(enforced_id).chain(staged.iter().cloned()));
         book.settle();
         Some(book)
     }
 
-    /// The policies and profiles that have to be read again.
+    /// Returns the policies and profiles that must be translated again because of these changes.
     fn affected(&self, stale: Stale) -> (BTreeSet<PolicyId>, BTreeSet<Name>) {
         let Stale { mut policies, tiers, mut profiles, services, service_mesh, .. } = stale;
         if tiers.contains(Tier::DEFAULT) {
@@ -314,15 +318,16 @@ impl<K: Key> Rulebook<K> {
         (policies, profiles)
     }
 
-    /// Keeps network sets for the backends of those Services that rules name.
+    /// Updates the network sets that hold the backends of Services that rules refer to.
     fn settle_backends(&mut self) -> Changes<K> {
         let mut changes = Changes::none();
         if self.backends.is_empty() && !self.services.has_backends() {
             return changes;
         }
-        // AuthorizationPolicies are about pods only.
-        let is_asked = |object: &&Arc<PolicyObject>| object.kind() != PolicyObjectKind::AuthorizationPolicy;
-        let objects = self.objects.values().filter(is_asked);
+        // AuthorizationPolicies apply only to pods, so they need a Service's selector but not its backends.
+        let needs_backends =
+            |object: &&Arc<PolicyObject>| object.kind() != PolicyObjectKind::AuthorizationPolicy;
+        let objects = self.objects.values().filter(needs_backends);
         let named: BTreeSet<ObjectName> = objects.flat_map(|object| services_of(object)).collect();
         let sets: BTreeMap<SetKey<K>, NetworkSet> =
             named.iter().flat_map(|service| self.services.sets(service)).collect();
@@ -337,7 +342,7 @@ impl<K: Key> Rulebook<K> {
         changes
     }
 
-    /// The rules of a profile go to the engine, and its labels to the host endpoints that have it.
+    /// Passes a profile's rules to the engine, and updates the labels of the host endpoints that use the profile.
     fn settle_profile(&mut self, name: &Name) -> Changes<K> {
         let mut changes = Changes::none();
         let key = ObjectName { namespace: None, name: name.clone() };
@@ -359,7 +364,8 @@ impl<K: Key> Rulebook<K> {
         changes
     }
 
-    /// A host endpoint with the labels of its profiles. Its own win, then those of the first profile.
+    /// Returns the host endpoint with its profiles' labels added. On a conflict the endpoint's own label wins, then the
+    /// earliest profile's.
     fn with_profiles(&self, host: &Endpoint) -> Endpoint {
         let mut labels = Labels::clone(&host.labels);
         for name in host.profiles.iter().flatten() {
@@ -376,7 +382,7 @@ impl<K: Key> Rulebook<K> {
         Endpoint { labels: Arc::new(labels), ..host.clone() }
     }
 
-    /// A policy in the internal form; None if there is no such object, or if it is not in force.
+    /// Translates a policy to the internal form. Returns None if the object does not exist or is not enforced.
     fn policy(&self, id: &PolicyId) -> Option<Policy> {
         let (id, services) = (id.clone(), &self.services);
         let calico = |id, spec, tier| calico::policy(id, spec, tier, services, self.has_service_mesh);
@@ -423,7 +429,7 @@ impl<K: Key> Rulebook<K> {
         }
     }
 
-    /// What a staged policy does to the one in force; None if it is no staged policy.
+    /// Returns the `stagedAction` of a staged policy, or None if the object is not a staged policy.
     fn staged_action(&self, (kind, name): &(PolicyObjectKind, ObjectName)) -> Option<StagedAction> {
         match self.object(*kind, name)?.as_ref() {
             PolicyObject::StagedNetworkPolicy(policy) => Some(policy.spec.staged_action),
@@ -433,7 +439,8 @@ impl<K: Key> Rulebook<K> {
         }
     }
 
-    /// The tier of this name, as its object says, or as it is without one.
+    /// Returns the tier with this name, from its Tier object or else from the built-in tiers. An unknown tier is
+    /// ordered last.
     fn tier(&self, name: &str) -> Tier {
         self.known_tier(name).unwrap_or_else(|| Tier::missing(name))
     }

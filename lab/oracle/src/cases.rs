@@ -1,30 +1,33 @@
-//! Stories about policies, each a folder in `cases`, for whatever enforces policies to be held against.
+//! Loads the policy test cases, against which every policy implementation is checked. Each case is a directory in
+//! `cases`.
 //!
-//! `expected.txt` tells the story, a step a line; the YAML beside it is what the steps apply. The cluster of [`world`] is
-//! there at the beginning, without policies.
+//! A case's `expected.txt` lists its steps, one per line, and the YAML files next to it hold the objects that the steps
+//! apply. Every case starts with the cluster in [`world`] and no policies.
 //!
 //! ```text
 //! # a comment
-//! apply policies.yaml                 objects, separated by ---; one of a known name takes its place
-//! delete networkpolicy x/deny-all     an object; words for kinds are those of `tartan delete`
-//! label pod x/b tier=web              or tier- to take a label away, as kubectl has it
+//! apply policies.yaml                 creates or replaces the objects in the file, separated by ---
+//! delete networkpolicy x/deny-all     deletes an object; kinds are spelled as for `tartan delete`
+//! label pod x/b tier=web              sets a label; tier- removes it, as in kubectl
 //! label namespace y team=a
-//! expect tcp 80                       now everything is reached on this port (tcp, udp, sctp) ...
-//!   deny * -> x/*                     ... but this; later lines override
+//! expect tcp 80                       every pod now reaches every pod on this port (tcp, udp, sctp) ...
+//!   deny * -> x/*                     ... except as listed; later lines override earlier ones
 //!   allow x/b -> x/a
-//! expect tcp 80 from 4444             the same for clients that call from this port
-//! expect icmp                         or answers echo requests
-//! expect icmp 13/0                    or this message: its type and code
+//! expect tcp 80 from 4444             probes from a fixed source port
+//! expect icmp                         probes with echo requests
+//! expect icmp 13/0                    probes with this ICMP type and code
 //! ```
 //!
-//! `*` are all pods, `x/*` those of a namespace, `*/a` those of a name. What is no pod is expected only where a line names
-//! it: `node:n1`, and `outside`, an address of nobody. A pod always reaches itself, whatever the lines say.
+//! `*` means all pods, `x/*` all pods in a namespace, and `*/a` all pods with that name. Other locations are checked
+//! only if a line names them: `node:n1`, and `outside`, an address outside the cluster. A pod always reaches itself,
+//! regardless of these lines.
 //!
-//! Addresses are not known beforehand. In YAML `$x/a`, `$node:n1` and `$outside` stand for the range of that one address,
-//! `$pods` for a range with all pods and nothing else that has a name, `$everything` for all addresses of the family. `@x/a`
-//! stands for the address itself. That of a node is the one as which pods see it.
+//! Addresses are not known in advance, so the YAML uses placeholders. `$x/a`, `$node:n1` and `$outside` expand to a
+//! CIDR with that single address. `$pods` expands to a CIDR that contains all pods and no other named location, and
+//! `$everything` to all addresses of the family. `@x/a` expands to the bare address. A node's address is the one that
+//! pods see.
 //!
-//! Pods serve [`world::SERVED`]; a few cases try ports beside these, where a pod has to listen for as long.
+//! Pods listen on [`world::SERVED`]. A few cases probe other ports, and the pod must listen on those during the probe.
 
 pub mod world;
 
@@ -35,59 +38,58 @@ use std::path::Path;
 use tartan_objects::object::{Object, ObjectKind, parse};
 use tartan_objects::policy::Protocol;
 
-/// A story.
+/// A test case: a sequence of changes to the cluster, and of expected verdicts.
 #[derive(Debug)]
 pub struct Case {
-    /// Its folder.
+    /// The name of the case's directory.
     pub name: String,
-    /// What happens, in order.
     pub steps: Vec<Step>,
 }
 
-/// Something that happens, or has to hold by then.
+/// One step of a case: a change to the cluster, or a check.
 #[derive(Debug)]
 pub enum Step {
-    /// Objects come, or change.
+    /// Creates or replaces objects.
     Apply(Vec<Object>),
-    /// An object goes.
+    /// Deletes an object.
     Delete { kind: ObjectKind, name: String },
-    /// A label of a pod, `x/a`, or of a namespace is set, or goes.
+    /// Sets a label on a pod (such as `x/a`) or a namespace. A `value` of None removes the label.
     Label { of: Labelled, key: String, value: Option<String> },
-    /// Who reaches whom now.
+    /// Checks which clients can reach which servers.
     Expect(Expectation),
 }
 
-/// What has labels.
+/// The pod or namespace whose labels a step changes.
 #[derive(Debug)]
 pub enum Labelled {
     Pod(String),
     Namespace(String),
 }
 
-/// Who reaches whom.
+/// The expected connectivity matrix for one kind of probe.
 #[derive(Debug)]
 pub struct Expectation {
-    /// Where it stands in `expected.txt`, from 1.
+    /// The line number in `expected.txt`, starting at 1.
     pub line: usize,
-    /// How it is tried.
+    /// The traffic to send.
     pub probe: Probe,
-    /// The port that clients call from, if it matters.
+    /// The source port, if the case specifies one.
     pub client_port: Option<u16>,
-    /// From where, to where, and whether it passes. Places are those of [`world::places`].
+    /// Maps (client, server) to true if the probe must get through. The names come from [`world::locations`].
     pub cells: BTreeMap<(String, String), bool>,
 }
 
-/// How it is tried whether something is reached.
+/// The traffic that is sent to test reachability.
 #[derive(Debug, Clone, Copy)]
 pub enum Probe {
     Port(Protocol, u16),
-    /// Echo requests.
+    /// ICMP echo requests.
     Icmp,
-    /// A message of ICMP by its type and code.
+    /// An ICMP message with this type and code.
     Message(u8, u8),
 }
 
-/// All cases below a folder, by name. `range` says what stands for `pods`, `x/a` and so on in YAML.
+/// Loads all cases, sorted by name. `range` returns the CIDR for a YAML placeholder such as `pods` or `x/a`.
 pub fn load(range: &dyn Fn(&str) -> String) -> Vec<Case> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases");
     let entries = fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
@@ -112,9 +114,9 @@ fn case(folder: &Path, range: &dyn Fn(&str) -> String) -> Case {
             ["label", kind, of, label] => {
                 steps.push(relabel(kind, of, label).unwrap_or_else(|| panic!("{}", at())));
             }
-            ["expect", ref asked @ ..] => {
-                let (probe, client_port) = probe(asked).unwrap_or_else(|| panic!("{}", at()));
-                steps.push(Step::Expect(Expectation { line, probe, client_port, cells: all_reached() }));
+            ["expect", ref arguments @ ..] => {
+                let (probe, client_port) = probe(arguments).unwrap_or_else(|| panic!("{}", at()));
+                steps.push(Step::Expect(Expectation { line, probe, client_port, cells: all_allowed() }));
             }
             [verdict @ ("allow" | "deny"), from, "->", to] => match steps.last_mut() {
                 Some(Step::Expect(expectation)) => expectation.mark(from, to, verdict == "allow", &at()),
@@ -133,23 +135,23 @@ fn words(line: &str) -> Vec<&str> {
 fn objects(file: &Path, range: &dyn Fn(&str) -> String) -> Vec<Object> {
     let name = file.display().to_string();
     let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{name}: {error}"));
-    let address = |place: &str| {
-        let range = range(place);
+    let address = |location: &str| {
+        let range = range(location);
         range.split('/').next().unwrap_or_default().to_owned()
     };
-    let text = filled_in(&filled_in(&text, '$', range), '@', &address);
+    let text = expand_placeholders(&expand_placeholders(&text, '$', range), '@', &address);
     parse(&name, &text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The text with something else for each name behind a sign.
-fn filled_in(text: &str, sign: char, instead: &dyn Fn(&str) -> String) -> String {
+/// Replaces each placeholder, which is `sign` followed by a name, with `replacement(name)`.
+fn expand_placeholders(text: &str, sign: char, replacement: &dyn Fn(&str) -> String) -> String {
     let mut parts = text.split(sign);
     let mut whole = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | ':');
         let end = part.find(|c| !is_name(c)).unwrap_or(part.len());
         let (name, rest) = part.split_at(end);
-        whole += &instead(name);
+        whole += &replacement(name);
         whole += rest;
     }
     whole
@@ -168,14 +170,14 @@ fn relabel(kind: &str, of: &str, label: &str) -> Option<Step> {
     Some(Step::Label { of, key: key.to_owned(), value })
 }
 
-/// What is tried, and from which port.
-fn probe(asked: &[&str]) -> Option<(Probe, Option<u16>)> {
-    let (asked, client_port) = match asked {
-        [asked @ .., "from", port] => (asked, Some(port.parse().ok()?)),
-        asked => (asked, None),
+/// Parses the arguments of an `expect` line into the probe and an optional source port.
+fn probe(arguments: &[&str]) -> Option<(Probe, Option<u16>)> {
+    let (arguments, client_port) = match arguments {
+        [arguments @ .., "from", port] => (arguments, Some(port.parse().ok()?)),
+        arguments => (arguments, None),
     };
     let port = |protocol, port: &str| Some(Probe::Port(protocol, port.parse().ok()?));
-    let probe = match asked {
+    let probe = match arguments {
         ["icmp"] => Some(Probe::Icmp),
         ["icmp", message] => {
             let (kind, code) = message.split_once('/')?;
@@ -189,14 +191,14 @@ fn probe(asked: &[&str]) -> Option<(Probe, Option<u16>)> {
     Some((probe?, client_port))
 }
 
-fn all_reached() -> BTreeMap<(String, String), bool> {
+fn all_allowed() -> BTreeMap<(String, String), bool> {
     let pairs = world::pods().flat_map(|from| world::pods().map(move |to| (from.clone(), to)));
     pairs.map(|pair| (pair, true)).collect()
 }
 
 impl Expectation {
     fn mark(&mut self, from: &str, to: &str, passes: bool, at: &str) {
-        let (from, to) = (meant(from, at), meant(to, at));
+        let (from, to) = (matching_locations(from, at), matching_locations(to, at));
         for pair in from.iter().flat_map(|from| to.iter().map(move |to| (from.clone(), to.clone()))) {
             let passes = passes || pair.0 == pair.1;
             self.cells.insert(pair, passes);
@@ -204,15 +206,15 @@ impl Expectation {
     }
 }
 
-fn meant(pattern: &str, at: &str) -> Vec<String> {
-    let fits = |place: &String| match (pattern.split_once('/'), place.split_once('/')) {
-        (None, pod) => pattern == place || (pattern == "*" && pod.is_some()),
+fn matching_locations(pattern: &str, at: &str) -> Vec<String> {
+    let fits = |location: &String| match (pattern.split_once('/'), location.split_once('/')) {
+        (None, pod) => pattern == location || (pattern == "*" && pod.is_some()),
         (Some((namespaces, pods)), Some((namespace, pod))) => {
             ["*", namespace].contains(&namespaces) && ["*", pod].contains(&pods)
         }
         (Some(_), None) => false,
     };
-    let places: Vec<String> = world::places().into_iter().filter(fits).collect();
-    assert!(!places.is_empty(), "{at}: {pattern} is nothing");
-    places
+    let locations: Vec<String> = world::locations().into_iter().filter(fits).collect();
+    assert!(!locations.is_empty(), "{at}: {pattern} matches no location");
+    locations
 }

@@ -1,4 +1,4 @@
-//! An engine with many policies and endpoints. What the benchmark of policies measures is made by this too.
+//! Builds an engine with many policies and endpoints, for the scale tests and the policy benchmark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,7 +13,7 @@ use tartan_policy::{Engine, Selector};
 
 const NAMESPACES: u32 = 100;
 
-/// An endpoint of this number.
+/// Returns a pod whose name, labels and addresses are derived from `number`.
 pub fn endpoint(number: u32, local: bool) -> Endpoint {
     let labels = [("app", format!("a{}", number % 997)), ("role", format!("r{}", number % 10_007))];
     let v4 = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 0, 0, 0)) + number);
@@ -31,7 +31,8 @@ pub fn endpoint(number: u32, local: bool) -> Endpoint {
     }
 }
 
-/// Pods of an app of a namespace may be reached by those of a role in all namespaces that share a common label.
+/// Returns a policy that selects one app in one namespace. It allows TCP port 80 from pods with one role, in all
+/// namespaces that have the label `shared`.
 pub fn policy(number: u32) -> Policy {
     let namespace = format!("ns{}", number % NAMESPACES);
     let subject = format!("projectcalico.org/namespace == '{namespace}' && app == 'a{}'", number % 997);
@@ -58,7 +59,7 @@ pub fn policy(number: u32) -> Policy {
     }
 }
 
-/// An engine that knows so many of both; 100 of the endpoints are local.
+/// Returns an engine with this many endpoints and policies. 100 of the endpoints are local.
 pub fn filled(endpoints: u32, policies: u32) -> Engine<u32> {
     let mut engine = Engine::default();
     let shared: BTreeMap<_, _> = [("shared".to_owned(), "yes".to_owned())].into();
@@ -70,7 +71,7 @@ pub fn filled(endpoints: u32, policies: u32) -> Engine<u32> {
         engine.set_policy(&policy.id.clone(), Some(policy));
     }
     for number in 0..endpoints {
-        // 100 of them on this node.
+        // Make 100 evenly spaced endpoints local.
         engine.set_endpoint(&number, Some(endpoint(number, number % (endpoints / 100).max(1) == 0)));
     }
     engine

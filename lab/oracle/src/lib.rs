@@ -1,9 +1,9 @@
-//! Expected results for tests of network policy, shared by the policy compiler's tests and the tests with real packets.
+//! Expected results for network policy tests, shared by the policy compiler's tests and the tests with real packets.
 //!
-//! - [`reference`] evaluates policies directly from their documentation, without the compiler.
+//! - [`mod@reference`] evaluates policies as their documentation describes them, without the compiler.
 //! - [`cases`] reads the scenarios in this crate's `cases` directory, each with its expected verdicts.
-//! - [`generate`] makes random clusters, policies and flows.
-//! - [`crowd`] fills the compiler with many policies and endpoints, for tests of scale.
+//! - [`generate`] generates random clusters, policies and flows.
+//! - [`crowd`] fills the compiler with many policies and endpoints, for scale tests.
 #![allow(missing_docs, reason = "many fields of test data only repeat their names")]
 #![allow(
     clippy::unwrap_used,

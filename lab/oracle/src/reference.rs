@@ -1,36 +1,41 @@
-//! The reference evaluator of policies: slow, and close to the words of their documentation.
+//! The reference policy evaluator: slow, but a direct transcription of the upstream documentation.
 //!
-//! It is what verdicts computed in any other way are held against. So it is written from documentation alone, keeps nothing
-//! between two questions, and reads the objects anew for each. [`judge`] asks Kubernetes' NetworkPolicies ("Network Policies"
-//! among its concepts; NetworkPolicySpec, NetworkPolicyPeer, NetworkPolicyPort and IPBlock in its API reference), [`verdict`]
-//! all policies, in the order of their tiers (Calico, "Resource definitions"; the types of `policy.networking.k8s.io`).
+//! Tests compare every other way of computing a verdict with this one. It is therefore written from the documentation
+//! alone, keeps no state, and reads all objects again for each flow.
 //!
-//! It judges who may open a connection; what comes back on a connection that was allowed is allowed too. [`verdict_of_call`] also
-//! judges what a client asks for in it, as the server's proxy sees that (Calico, "Application layer policy"; Istio,
-//! "Authorization Policy").
+//! - [`evaluate_kubernetes`] evaluates only Kubernetes NetworkPolicies (the "Network Policies" concept page;
+//!   NetworkPolicySpec, NetworkPolicyPeer, NetworkPolicyPort and IPBlock in the API reference).
+//! - [`verdict`] evaluates all policies in tier order (Calico, "Resource definitions"; the types of
+//!   `policy.networking.k8s.io`). It decides whether a connection may be opened. Replies on an allowed connection are
+//!   always allowed.
+//! - [`request_verdict`] also evaluates a request on the connection, as the server's proxy sees it (Calico,
+//!   "Application layer policy"; Istio, "Authorization Policy").
 //!
-//! Where the documentation leaves a choice, this is taken:
-//! - Addresses are those of the packet that the pod sends or gets, behind any translation for services.
-//! - An `ipBlock` goes by the address alone, also where a pod has it (as in Calico). The other way round, selectors of
-//!   pods and namespaces never mean an address that no pod has.
-//! - A pod on its host's network is no pod here: at an address of a node there is the node. ("Network Policies" allows
-//!   that for plugins that cannot tell them apart.)
-//! - Protocols without ports, ICMP among them, are denied and allowed like others, but only by rules without ports.
-//! - Where a rule of Calico asks for labels and for the name of a port, one has to have both: a network set does not lend its
-//!   labels to a pod that calls the port so.
-//! - Failsafe ports of nodes, which come before all policies, are left out.
-//! - What a rule asks and nobody sees does not hold if the rule allows, and holds if it denies: so it is where a pod has no proxy,
-//!   where a connection is none of HTTP, and with all that only Istio's own filter judges.
-//! - Where servers may read a method, path or host in several ways, a rule that allows has to fit all of them, and one that denies
-//!   one of them.
-//! - A certificate only counts of clients whom no address tells: of nodes, and outside of all pools. Nobody else is believed to be
-//!   another one than the pod at the address.
-//! - Istio judges TCP only. Waypoints, and port 15008, at which pods in ambient mode take what is for any port, are left out.
+//! Where the documentation leaves room for interpretation, the evaluator chooses as follows:
+//! - Policies see the addresses of the packet that the pod sends or receives, after any Service address translation.
+//! - An `ipBlock` matches by address alone, even if a pod has that address (as in Calico). Conversely, pod and
+//!   namespace selectors never match an address that no pod has.
+//! - A host-network pod is treated as its node. ("Network Policies" permits this for plugins that cannot distinguish
+//!   the two.)
+//! - Protocols without ports, including ICMP, are denied and allowed like any other, but only rules without ports match
+//!   them.
+//! - If a Calico rule has both a selector and a named port, the same endpoint must satisfy both. A pod with that port
+//!   name does not inherit the labels of a network set that contains its address.
+//! - Failsafe ports of nodes, which take precedence over all policies, are not modeled.
+//! - A condition that cannot be checked fails closed: it is false in an allow rule and true in a deny rule. This
+//!   applies if the pod has no proxy, if the connection is not HTTP, and to conditions that only Istio's own filter
+//!   evaluates.
+//! - If servers may interpret a method, path or host in several ways, an allow rule must match every interpretation,
+//!   and a deny rule needs to match only one.
+//! - A certificate identifies only clients that their address does not identify: nodes, and addresses outside all pod
+//!   pools. Any other client is taken to be the pod that has its address.
+//! - Istio's policies apply only to TCP. Waypoints are not modeled, and neither is port 15008, on which pods in ambient
+//!   mode receive the traffic for all their ports.
 
 mod calico;
 mod cluster_policy;
 mod istio;
-mod known;
+mod labelled;
 mod request;
 mod tiers;
 
@@ -45,113 +50,107 @@ use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};
 use tartan_selector::Labels;
 
-pub use tiers::{verdict, verdict_of_call, verdict_of_end};
+pub use tiers::{request_verdict, verdict, verdict_of_end};
 
-/// The label that the API server gives each namespace by itself ("Automatic labelling" of namespaces).
+/// The label that the API server adds to every namespace (Kubernetes, "Automatic labelling" of namespaces).
 pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
-/// All that a verdict depends on.
+/// All cluster state that a verdict depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cluster {
-    /// The labels of each namespace that there is an object of. [`NAMESPACE_NAME`] need not be among them, and has no
-    /// other value than the namespace's name whatever is written here.
+    /// The labels of each Namespace object. [`NAMESPACE_NAME`] may be omitted: its value is always the namespace's
+    /// name, even if this map has another value for it.
     pub namespaces: BTreeMap<Name, BTreeMap<String, String>>,
     /// The addresses of each node.
     pub nodes: BTreeMap<NodeName, Vec<IpAddr>>,
-    /// The pods that run. No two have an address in common.
+    /// The running pods. No two pods share an address.
     pub pods: Vec<Pod>,
-    /// The policies, in any order. No two of a namespace have the same name.
+    /// The Kubernetes NetworkPolicies, in any order. Names are unique within a namespace.
     pub policies: Vec<NetworkPolicy>,
-    /// What other policies are made of, in any order. No two of a kind have the same name.
+    /// All other policy objects, in any order. Names are unique within a kind.
     pub objects: Vec<PolicyObject>,
-    /// The labels of each service account that there is an object of.
+    /// The labels of each ServiceAccount object.
     pub accounts: BTreeMap<ObjectName, BTreeMap<String, String>>,
-    /// The ranges that pods have addresses from.
+    /// The ranges from which pods get their addresses.
     pub pools: Vec<Cidr>,
-    /// Whether policies may depend on what proxies see, and those of Istio count.
+    /// True if rules may match on what proxies see, and Istio's policies are enforced.
     pub service_mesh: bool,
 }
 
-/// A pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
-    /// Its namespace and name.
     pub name: PodName,
-    /// Where it runs.
     pub node: NodeName,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
-    /// The ports of its containers that have names.
+    /// The named ports of the pod's containers.
     pub ports: Vec<NamedPort>,
-    /// The service account of its namespace that it runs as.
+    /// The pod's service account, which is in the pod's namespace.
     pub account: Option<Name>,
-    /// Whether it has a proxy that asks about each call.
+    /// True if the pod has a proxy that checks each request with the agent.
     pub has_proxy: bool,
 }
 
-/// A port of a pod that policies can call by name.
+/// A container port that policies can refer to by name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedPort {
-    /// The name. Another port of the pod may have it too; then both are meant.
+    /// Several ports of a pod may have the same name. The name then matches all of them.
     pub name: String,
-    /// The protocol.
     pub protocol: Protocol,
-    /// The port, from 1.
+    /// The port number, at least 1.
     pub number: u16,
 }
 
 /// The first packet of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Flow {
-    /// Who opens it.
+    /// The client's address.
     pub from: IpAddr,
-    /// To whom; of the same family.
+    /// The server's address, in the same family as the client's.
     pub to: IpAddr,
-    /// The protocol's number (IANA, "Assigned Internet Protocol Numbers").
+    /// The protocol number (IANA, "Assigned Internet Protocol Numbers").
     pub protocol: u8,
-    /// The port that is called; of ICMP `type << 8 | code`, and 0 where the protocol has neither.
+    /// The destination port. For ICMP it is `type << 8 | code`, and for other protocols without ports it is 0.
     pub port: u16,
-    /// The port that it is called from; 0 where the protocol has none.
+    /// The source port, or 0 if the protocol has no ports.
     pub client_port: u16,
 }
 
-/// What is seen of a call in a connection.
+/// The information that the server's proxy has about a request.
 #[derive(Debug, Clone, Copy, Default)]
-struct Call<'a> {
-    /// The request; None if there is none, or if nobody sees it.
+struct ProxyView<'a> {
+    /// The HTTP request. None if the connection is not HTTP, or if no proxy sees it.
     http: Option<&'a HttpRequest>,
-    /// The service account that the client's certificate names.
+    /// The service account in the client's certificate.
     account: Option<&'a ObjectName>,
 }
 
-/// What Kubernetes' NetworkPolicies say of a flow, and why.
+/// The verdict of the Kubernetes NetworkPolicies for a flow, with the reason at each end.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judgement {
-    /// What the policies of the pod that sends say.
-    pub egress: Side,
-    /// What the policies of the pod that receives say.
-    pub ingress: Side,
+pub struct NetworkPolicyVerdict {
+    /// The result of the client pod's egress policies.
+    pub egress: SideVerdict,
+    /// The result of the server pod's ingress policies.
+    pub ingress: SideVerdict,
 }
 
-/// What is said at one end of a flow.
+/// The result of evaluating NetworkPolicies at one end of a flow.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Side {
+pub enum SideVerdict {
     /// There is no pod at this end, or no policy isolates it in this direction.
-    Open,
-    /// No policy can forbid this.
+    NotIsolated,
+    /// The flow is allowed regardless of any policy.
     Exempt(Exemption),
-    /// These rules allow it, at least one, in order.
-    Allowed(Vec<Grant>),
-    /// These policies isolate the pod, at least one, in order, and none allows it.
+    /// The flow is allowed by these rules. The list is sorted and not empty.
+    Allowed(Vec<AllowingRule>),
+    /// These policies isolate the pod, and none of them allows the flow. The list is sorted and not empty.
     Denied(Vec<PolicyName>),
 }
 
-/// Why no policy can forbid a flow.
+/// The reason why a flow is allowed regardless of any policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Exemption {
-    /// "A pod cannot block access to itself." Nor can a node.
+    /// "A pod cannot block access to itself." The same holds for a node.
     Itself,
     /// "Traffic to and from the node where a Pod is running is always allowed, regardless of the IP address of the Pod or
     /// the node."
@@ -160,31 +159,28 @@ pub enum Exemption {
 
 /// A rule that allows a flow.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Grant {
-    /// The policy.
+pub struct AllowingRule {
     pub policy: PolicyName,
-    /// Which of its rules in the direction, counted from 0.
+    /// Zero-based index of the rule within its direction.
     pub rule: usize,
 }
 
 /// The namespace and name of a policy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyName {
-    /// The namespace.
     pub namespace: Name,
-    /// The name within the namespace.
     pub name: Name,
 }
 
-/// What becomes of a flow in a cluster by Kubernetes' NetworkPolicies alone.
-pub fn judge(cluster: &Cluster, flow: &Flow) -> Judgement {
-    Judgement {
+/// Evaluates a flow using only the cluster's Kubernetes NetworkPolicies.
+pub fn evaluate_kubernetes(cluster: &Cluster, flow: &Flow) -> NetworkPolicyVerdict {
+    NetworkPolicyVerdict {
         egress: side(cluster, flow, Direction::Egress),
         ingress: side(cluster, flow, Direction::Ingress),
     }
 }
 
-impl Judgement {
+impl NetworkPolicyVerdict {
     /// "For a connection from a source pod to a destination pod to be allowed, both the egress policy on the source pod
     /// and the ingress policy on the destination pod need to allow the connection."
     pub fn allowed(&self) -> bool {
@@ -192,15 +188,15 @@ impl Judgement {
     }
 }
 
-impl Side {
-    /// Whether this end lets the flow pass.
+impl SideVerdict {
+    /// Returns true if this end allows the flow.
     pub fn allows(&self) -> bool {
-        !matches!(self, Side::Denied(_))
+        !matches!(self, SideVerdict::Denied(_))
     }
 }
 
 impl PolicyName {
-    /// What a policy is called.
+    /// Returns a policy's namespace and name.
     pub fn of(policy: &NetworkPolicy) -> PolicyName {
         PolicyName { namespace: policy.metadata.namespace.clone(), name: policy.metadata.name.clone() }
     }
@@ -212,7 +208,7 @@ impl fmt::Display for PolicyName {
     }
 }
 
-/// The number of a protocol (IANA, "Assigned Internet Protocol Numbers").
+/// Returns a protocol's number (IANA, "Assigned Internet Protocol Numbers").
 pub fn number_of(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => 6,
@@ -221,47 +217,50 @@ pub fn number_of(protocol: Protocol) -> u8 {
     }
 }
 
-fn side(cluster: &Cluster, flow: &Flow, direction: Direction) -> Side {
+fn side(cluster: &Cluster, flow: &Flow, direction: Direction) -> SideVerdict {
     let (own, other) = match direction {
         Direction::Egress => (flow.from, flow.to),
         Direction::Ingress => (flow.to, flow.from),
     };
-    let Some(pod) = cluster.pod_at(own) else { return Side::Open };
+    let Some(pod) = cluster.pod_at(own) else { return SideVerdict::NotIsolated };
     if let Some(exemption) = cluster.exemption_of(pod, other) {
-        return Side::Exempt(exemption);
+        return SideVerdict::Exempt(exemption);
     }
     let isolating = cluster.isolating(pod, direction);
     if isolating.is_empty() {
-        return Side::Open;
+        return SideVerdict::NotIsolated;
     }
-    let question = Question { cluster, flow, other };
-    let grants: Vec<Grant> = isolating.iter().flat_map(|policy| question.grants(policy, direction)).collect();
-    if grants.is_empty() {
-        Side::Denied(isolating.into_iter().map(PolicyName::of).collect())
+    let matcher = RuleMatcher { cluster, flow, other };
+    let allowing_rules: Vec<AllowingRule> =
+        isolating.iter().flat_map(|policy| matcher.allowing_rules(policy, direction)).collect();
+    if allowing_rules.is_empty() {
+        SideVerdict::Denied(isolating.into_iter().map(PolicyName::of).collect())
     } else {
-        Side::Allowed(grants)
+        SideVerdict::Allowed(allowing_rules)
     }
 }
 
 impl Cluster {
-    /// The pod that has an address; None if none has it, or if it is a node's.
+    /// Returns the pod with this address. Returns None if no pod has the address, or if it is also a node's address.
     pub fn pod_at(&self, address: IpAddr) -> Option<&Pod> {
-        let is_a_nodes = self.nodes.values().flatten().any(|of_node| *of_node == address);
-        self.pods.iter().find(|pod| pod.addresses.contains(&address)).filter(|_| !is_a_nodes)
+        let is_node_address = self.nodes.values().flatten().any(|of_node| *of_node == address);
+        self.pods.iter().find(|pod| pod.addresses.contains(&address)).filter(|_| !is_node_address)
     }
 
-    /// Why no policy of any language can forbid a flow, if none can.
+    /// Returns the reason why a flow is exempt from all kinds of policy, or None if it is not exempt.
     pub fn exemption(&self, flow: &Flow) -> Option<Exemption> {
         let of_pod = |own, other| self.exemption_of(self.pod_at(own)?, other);
-        let is_at_home = |of_node: &Vec<IpAddr>| of_node.contains(&flow.from) && of_node.contains(&flow.to);
-        let of_node = || self.nodes.values().any(is_at_home).then_some(Exemption::Itself);
+        let is_within_node =
+            |of_node: &Vec<IpAddr>| of_node.contains(&flow.from) && of_node.contains(&flow.to);
+        let of_node = || self.nodes.values().any(is_within_node).then_some(Exemption::Itself);
         of_pod(flow.from, flow.to).or_else(|| of_pod(flow.to, flow.from)).or_else(of_node)
     }
 
-    /// Whether a client at this address may be somebody whom only a certificate tells.
-    fn is_told_by_certificate(&self, client: IpAddr) -> bool {
-        let is_a_nodes = self.nodes.values().flatten().any(|address| *address == client);
-        is_a_nodes || !self.pools.iter().any(|pool| pool.contains(client))
+    /// Returns true if a certificate may identify a client at this address: the address is a node's, or lies outside
+    /// all pod pools.
+    fn accepts_certificate_from(&self, client: IpAddr) -> bool {
+        let is_node_address = self.nodes.values().flatten().any(|address| *address == client);
+        is_node_address || !self.pools.iter().any(|pool| pool.contains(client))
     }
 
     fn exemption_of(&self, pod: &Pod, other: IpAddr) -> Option<Exemption> {
@@ -273,8 +272,8 @@ impl Cluster {
         }
     }
 
-    /// "A pod is isolated for egress if there is any NetworkPolicy that both selects the pod and has "Egress" in its
-    /// policyTypes"; likewise for ingress. In order of their names.
+    /// Returns the policies that isolate a pod, sorted by name. "A pod is isolated for egress if there is any
+    /// NetworkPolicy that both selects the pod and has "Egress" in its policyTypes"; likewise for ingress.
     fn isolating(&self, pod: &Pod, direction: Direction) -> Vec<&NetworkPolicy> {
         let isolates = |policy: &&NetworkPolicy| {
             policy.metadata.namespace == pod.name.namespace
@@ -286,7 +285,7 @@ impl Cluster {
         isolating
     }
 
-    /// The labels of a namespace, which has its name as one even if there is no object of it.
+    /// Returns a namespace's labels. They always include the name label, even if there is no Namespace object.
     fn labels_of(&self, namespace: &Name) -> BTreeMap<String, String> {
         let mut labels = self.namespaces.get(namespace).cloned().unwrap_or_default();
         labels.insert(NAMESPACE_NAME.to_owned(), namespace.to_string());
@@ -294,23 +293,23 @@ impl Cluster {
     }
 }
 
-/// What one end of a flow asks the policies that isolate it.
-struct Question<'a> {
+/// Matches a flow against the NetworkPolicy rules at one of its ends.
+struct RuleMatcher<'a> {
     cluster: &'a Cluster,
     flow: &'a Flow,
-    /// The address at the other end.
+    /// The peer's address.
     other: IpAddr,
 }
 
-impl Question<'_> {
-    fn grants(&self, policy: &NetworkPolicy, direction: Direction) -> Vec<Grant> {
+impl RuleMatcher<'_> {
+    fn allowing_rules(&self, policy: &NetworkPolicy, direction: Direction) -> Vec<AllowingRule> {
         let allows = |(_, rule): &(usize, Rule<'_>)| self.allows(rule, &policy.metadata.namespace);
         let allowing = rules(policy, direction).into_iter().enumerate().filter(allows);
-        allowing.map(|(rule, _)| Grant { policy: PolicyName::of(policy), rule }).collect()
+        allowing.map(|(rule, _)| AllowingRule { policy: PolicyName::of(policy), rule }).collect()
     }
 
-    /// "Each rule allows traffic which matches both the `from` and `ports` sections." Either "is empty or missing" to
-    /// match everything.
+    /// "Each rule allows traffic which matches both the `from` and `ports` sections." A section that "is empty or
+    /// missing" matches everything.
     fn allows(&self, rule: &Rule<'_>, namespace: &Name) -> bool {
         let is_peer = rule.peers.is_empty() || rule.peers.iter().any(|peer| self.is_peer(peer, namespace));
         let is_port = rule.ports.is_empty() || rule.ports.iter().any(|port| self.is_port(port));
@@ -326,8 +325,9 @@ impl Question<'_> {
         }
     }
 
-    /// Without a namespace selector those of the policy's namespace, without a pod selector all pods. The labels of a pod
-    /// and those of its namespace are never looked at together, so that no pod can pass for one of another namespace.
+    /// Returns true if the peer is a pod that both selectors match. A missing namespace selector means the policy's
+    /// namespace, and a missing pod selector means all pods. Pod labels and namespace labels are matched separately, so
+    /// a pod cannot use its own labels to pose as a member of another namespace.
     fn is_selected(
         &self,
         namespaces: Option<&LabelSelector>,
@@ -351,7 +351,8 @@ impl Question<'_> {
             }
     }
 
-    /// "A numerical or named port on a pod": the one that receives, in either direction. What is no pod names no ports.
+    /// "A numerical or named port on a pod": the name is resolved on the destination pod, for both ingress and egress
+    /// rules. Destinations other than pods have no named ports.
     fn is_named(&self, protocol: Protocol, name: &str) -> bool {
         let named = |port: &NamedPort| {
             port.name == name && port.protocol == protocol && port.number == self.flow.port
@@ -360,7 +361,7 @@ impl Question<'_> {
     }
 }
 
-/// A rule of either direction.
+/// A NetworkPolicy ingress or egress rule.
 struct Rule<'a> {
     peers: &'a [Peer],
     ports: &'a [PolicyPort],
@@ -378,7 +379,7 @@ fn rules(policy: &NetworkPolicy, direction: Direction) -> Vec<Rule<'_>> {
     }
 }
 
-/// A range of one family holds no address of the other.
+/// Returns true if the `ipBlock` contains the address. A CIDR never contains an address of the other family.
 fn is_in(block: &IpBlock, address: IpAddr) -> bool {
     block.cidr.contains(address) && !block.except.iter().any(|except| except.contains(address))
 }

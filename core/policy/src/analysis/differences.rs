@@ -1,21 +1,21 @@
-//! What other rules would change.
+//! Compares two sets of policies and reports the connections whose verdict would change.
 
 use std::collections::BTreeSet;
 
 use hashbrown::HashMap;
 use tartan_model::{Family, Verdict};
 
-use super::groups::{Groups, Kind, Meeting};
-use super::inquiry::protocols;
-use super::numbered::Numbered;
-use super::pairs::{Pairs, Row, of_both_families};
-use super::sides::{Answers, Opinion, Said, Sides};
+use super::evaluator::protocols;
+use super::groups::{Groups, Kind, SubgroupPair};
+use super::interner::Interner;
+use super::pairs::{Pairs, Row, merge_families};
+use super::sides::{Outcome, ResultPool, SideResults, Sides};
 use super::spans::{add_range, overlay};
-use super::{AskedEnds, Change, Decider, Differences, OpenPorts, Survey};
+use super::{AskedEnds, Change, DecidingRule, Differences, OpenPorts, Survey};
 use crate::engine::Key;
 
-/// Ports of a protocol at which a verdict is another, or other calls are allowed: before, then, and who decides then. `C` stands
-/// for calls, and `D` for who decides.
+/// Port ranges of one protocol where the verdict or the allowed HTTP requests change. `C` represents the allowed
+/// requests, and `D` the rule that decides after the change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Changed<C, D> {
     protocol: u8,
@@ -25,105 +25,109 @@ struct Changed<C, D> {
     by: Option<D>,
 }
 
-/// Compares what two sets of rules say of all connections between parties that both know.
+/// Compares the verdicts of two policy sets for all connections between parties that exist in both.
 pub fn differences<K: Key>(before: &Survey<'_, K>, after: &Survey<'_, K>) -> Differences {
     let none: OpenPorts<'_> = &|_, _, _| Vec::new();
     differences_beside_open_ports(before, after, [none, none], false)
 }
 
-/// The same where some ports of nodes are open whatever rules say, before and after. `asks_alike` tells that both surveys have the
-/// same ends asked about each connection: then most of them need no look.
+/// Compares two policy sets, taking into account the node ports that stay open regardless of policy. `open` gives those
+/// ports before and after the change.
+///
+/// Set `same_ends` if both surveys evaluate every connection at the same ends. Most pairs of groups can then be
+/// skipped.
 pub fn differences_beside_open_ports<K: Key>(
     before: &Survey<'_, K>,
     after: &Survey<'_, K>,
     open: [OpenPorts<'_>; 2],
-    asks_alike: bool,
+    same_ends: bool,
 ) -> Differences {
     let surveys = [before, after];
     let mut left_out = 0;
     let of_families = Family::ALL.map(|family| {
-        let (rows, more) = of_family(&surveys, open, asks_alike, family);
+        let (rows, more) = rows_for_family(&surveys, open, same_ends, family);
         left_out = more.max(left_out);
         rows
     });
-    let change = |Row { to, from, what }| {
-        let Changed { protocol, ports, before, after, by } = what;
+    let change = |Row { to, from, result }| {
+        let Changed { protocol, ports, before, after, by } = result;
         let ((before, calls_before), (after, calls_after)) = (before, after);
         Change { from, to, protocol, ports, before, after, calls_before, calls_after, by }
     };
-    Differences { changes: of_both_families(of_families).into_iter().map(change).collect(), left_out }
+    Differences { changes: merge_families(of_families).into_iter().map(change).collect(), left_out }
 }
 
-type ChangedRow = Row<Changed<Vec<String>, Decider>>;
+type ChangedRow = Row<Changed<Vec<String>, DecidingRule>>;
 
-fn of_family<K: Key>(
+fn rows_for_family<K: Key>(
     surveys: &[&Survey<'_, K>; 2],
     open: [OpenPorts<'_>; 2],
-    asks_alike: bool,
+    same_ends: bool,
     family: Family,
 ) -> (Vec<ChangedRow>, u64) {
     let groups = Groups::of(surveys, family);
     let protocols = protocols(surveys, family);
-    let mut answers = Answers::default();
+    let mut pool = ResultPool::default();
     let ([before, after], [was_open, will_be_open]) = (*surveys, open);
     let was_open = |node: &str, direction| was_open(node, direction, family);
     let will_be_open = |node: &str, direction| will_be_open(node, direction, family);
-    let before = Sides::of((before, 0), &groups, &protocols, &was_open, &mut answers);
-    let after = Sides::of((after, 1), &groups, &protocols, &will_be_open, &mut answers);
-    let mut comparison = Comparison { answers, known: HashMap::new(), changed: Numbered::default() };
+    let before = Sides::of((before, 0), &groups, &protocols, &was_open, &mut pool);
+    let after = Sides::of((after, 1), &groups, &protocols, &will_be_open, &mut pool);
+    let mut comparison = Comparison { pool, cache: HashMap::new(), changed: Interner::default() };
     let mut pairs = Pairs::default();
-    let callers = callers(&groups, [&before, &after]);
+    let masquerading_nodes = masquerading_nodes(&groups, [&before, &after]);
     for (client, server) in groups.pairs() {
         let mut changed = |was, will_be| {
             let before = before.between(client, server, was);
             comparison.changed(before, after.between(client, server, will_be))
         };
-        // To find out who is asked takes longer than to find out that nothing changes for anybody. If others may be asked afterwards,
-        // rules also have to say the same of all of them.
-        let asked = askable(&groups, client, server, &callers);
-        let mut stays = |was, will_be| changed(was, will_be).is_empty();
+        // Working out the evaluated ends for each group member is slow, so first check whether any possible choice of
+        // ends shows a change. If the ends may differ after the change, all choices must also give the same result.
+        let ends = possible_ends(&groups, client, server, &masquerading_nodes);
+        let mut is_unchanged = |was, will_be| changed(was, will_be).is_empty();
         let itself = AskedEnds::Both(client);
-        let is_same = asked.iter().all(|one| stays(*one, *one))
-            && (asks_alike || asked.iter().all(|one| stays(itself, *one) && stays(*one, itself)));
+        let is_same = ends.iter().all(|one| is_unchanged(*one, *one))
+            && (same_ends || ends.iter().all(|one| is_unchanged(itself, *one) && is_unchanged(*one, itself)));
         if is_same {
             continue;
         }
-        let says = |asked: &[AskedEnds<usize>]| match asked {
+        let evaluate = |ends: &[AskedEnds<usize>]| match ends {
             [was, will_be] => changed(*was, *will_be),
             _ => Vec::new(),
         };
-        for Meeting { from, to, what } in groups.meetings(client, server, surveys, says) {
-            pairs.add(what, from, to);
+        for SubgroupPair { from, to, result } in groups.subgroup_pairs(client, server, surveys, evaluate) {
+            pairs.add(result, from, to);
         }
     }
-    let Comparison { answers, changed, .. } = comparison;
-    let rows = pairs.joined(&groups, |number| {
+    let Comparison { pool, changed, .. } = comparison;
+    let rows = pairs.merged_rows(&groups, |number| {
         let Changed { protocol, ports, before, after, by } = changed.get(number)?.clone();
-        let by = by.and_then(|by| answers.deciders.get(by)).cloned();
-        let in_words = |(verdict, calls)| (verdict, answers.calls.get(calls).cloned().unwrap_or_default());
-        Some(Changed { protocol, ports, before: in_words(before), after: in_words(after), by })
+        let by = by.and_then(|by| pool.deciding_rules.get(by)).cloned();
+        let resolve = |(verdict, calls)| (verdict, pool.calls.get(calls).cloned().unwrap_or_default());
+        Some(Changed { protocol, ports, before: resolve(before), after: resolve(after), by })
     });
     (rows, groups.left_out)
 }
 
-/// For each node one of every sort of nodes that its rules tell apart, before or after: pods may call it with their addresses.
-fn callers(groups: &Groups<'_>, both: [&Sides; 2]) -> HashMap<usize, Vec<usize>> {
+/// For each server node, returns one client node from each class of nodes that the server's ingress rules distinguish,
+/// before or after the change. Pods may reach the server masqueraded to these nodes' addresses.
+fn masquerading_nodes(groups: &Groups<'_>, both: [&Sides; 2]) -> HashMap<usize, Vec<usize>> {
     let of_server = |server: usize| -> (usize, Vec<usize>) {
-        let mut heard = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let mut is_new = |node: usize| {
-            heard.insert(both.map(|sides| sides.between(node, server, AskedEnds::Both(node))[1]))
+            seen.insert(both.map(|sides| sides.between(node, server, AskedEnds::Both(node))[1]))
         };
         (server, groups.nodes().filter(|node| is_new(*node)).collect())
     };
     groups.nodes().map(of_server).collect()
 }
 
-/// Whose rules may be asked when members of one group call those of another.
-fn askable(
+/// Returns every choice of evaluated ends that can occur between members of these two groups.
+fn possible_ends(
     groups: &Groups<'_>,
     client: usize,
     server: usize,
-    callers: &HashMap<usize, Vec<usize>>,
+    masquerading_nodes: &HashMap<usize, Vec<usize>>,
 ) -> Vec<AskedEnds<usize>> {
     let mut all = vec![AskedEnds::Both(client)];
     let is_node = |group| groups.get(group).is_some_and(|group| group.kind == Kind::Node);
@@ -131,40 +135,40 @@ fn askable(
         all.push(AskedEnds::Neither);
     } else if is_node(server) {
         all.extend([AskedEnds::Neither, AskedEnds::Client]);
-        all.extend(callers.get(&server).into_iter().flatten().copied().map(AskedEnds::Both));
+        all.extend(masquerading_nodes.get(&server).into_iter().flatten().copied().map(AskedEnds::Both));
     }
     all
 }
 
-/// What becomes of connections by what both sides say of them, before and after.
+/// Compares per-port verdicts before and after a change, and caches the results.
 struct Comparison {
-    answers: Answers,
-    known: HashMap<[Said; 2], Vec<usize>>,
-    changed: Numbered<Changed<usize, usize>>,
+    pool: ResultPool,
+    cache: HashMap<[SideResults; 2], Vec<usize>>,
+    changed: Interner<Changed<usize, usize>>,
 }
 
 impl Comparison {
-    /// The numbers of all that changes.
-    fn changed(&mut self, before: Said, after: Said) -> Vec<usize> {
+    /// Returns the interned numbers of the changes between two pairs of egress and ingress results.
+    fn changed(&mut self, before: SideResults, after: SideResults) -> Vec<usize> {
         if before == after {
             return Vec::new();
         }
-        if let Some(known) = self.known.get(&[before, after]) {
+        if let Some(known) = self.cache.get(&[before, after]) {
             return known.clone();
         }
-        let (was, will_be) = (self.answers.verdicts(before), self.answers.verdicts(after));
+        let (was, will_be) = (self.pool.verdicts(before), self.pool.verdicts(after));
         let both = overlay(&was, &will_be, |was, will_be| ((was.verdict, was.calls), will_be));
         let mut changed: Vec<Changed<usize, usize>> = Vec::new();
         for span in both {
-            let (before, Opinion { verdict, calls, by }) = span.says;
+            let (before, Outcome { verdict, calls, by }) = span.value;
             let (protocol, after) = (span.protocol, (verdict, calls));
             if before == after {
                 continue;
             }
-            let is_it = |known: &&mut Changed<usize, usize>| {
+            let is_same_change = |known: &&mut Changed<usize, usize>| {
                 (known.protocol, known.before, known.after, known.by) == (protocol, before, after, by)
             };
-            match changed.iter_mut().find(is_it) {
+            match changed.iter_mut().find(is_same_change) {
                 Some(known) => add_range(&mut known.ports, (span.first, span.last)),
                 None => {
                     let ports = vec![(span.first, span.last)];
@@ -172,8 +176,8 @@ impl Comparison {
                 }
             }
         }
-        let numbers: Vec<usize> = changed.into_iter().map(|it| self.changed.number(it)).collect();
-        self.known.insert([before, after], numbers.clone());
+        let numbers: Vec<usize> = changed.into_iter().map(|it| self.changed.intern(it)).collect();
+        self.cache.insert([before, after], numbers.clone());
         numbers
     }
 }

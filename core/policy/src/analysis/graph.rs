@@ -1,63 +1,65 @@
-//! Who may talk to whom.
+//! Computes the connectivity graph: which clients may connect to which servers, and on which ports.
 
 use hashbrown::HashMap;
 use tartan_model::{Family, Verdict};
 
-use super::groups::{Groups, Meeting};
-use super::inquiry::protocols;
-use super::numbered::Numbered;
-use super::pairs::{Pairs, Row, of_both_families};
-use super::sides::{Answers, Said, Sides};
+use super::evaluator::protocols;
+use super::groups::{Groups, SubgroupPair};
+use super::interner::Interner;
+use super::pairs::{Pairs, Row, merge_families};
+use super::sides::{ResultPool, SideResults, Sides};
 use super::spans::add_range;
 use super::{AskedEnds, Edge, Survey};
 use crate::engine::Key;
 
-/// Of more clients that may call one server alike one edge is drawn.
-const FEW: usize = 20;
+/// If more client groups than this have the same access to a server, they are merged into one edge.
+const MAX_SEPARATE_CLIENTS: usize = 20;
 
-/// Ports of a protocol, and the only calls that are allowed there.
+/// A protocol, its allowed port ranges, and the HTTP requests allowed on those ports (empty if not restricted).
 type Allowed = (u8, Vec<(u16, u16)>, Vec<String>);
 
-/// Returns what policies allow. Calls of a node to its own pods, which nobody can forbid, are among them if it may call others
-/// like these: so pods with the same policies stay together. Ports that are always open are left out.
+/// Returns the connections that the policies allow.
+///
+/// A node can always reach its own pods, but such an edge is shown only if policy lets the node reach equivalent pods
+/// on other nodes. This keeps pods with the same policies in one group. Ports that are always open are omitted.
 pub fn edges<K: Key>(of: &Survey<'_, K>) -> Vec<Edge> {
-    let rows = of_both_families(Family::ALL.map(|family| of_family(of, family)));
-    let edge = |Row { to, from, what: (protocol, ports, calls) }| Edge { from, to, protocol, ports, calls };
+    let rows = merge_families(Family::ALL.map(|family| rows_for_family(of, family)));
+    let edge = |Row { to, from, result: (protocol, ports, calls) }| Edge { from, to, protocol, ports, calls };
     rows.into_iter().map(edge).collect()
 }
 
-fn of_family<K: Key>(survey: &Survey<'_, K>, family: Family) -> Vec<Row<Allowed>> {
+fn rows_for_family<K: Key>(survey: &Survey<'_, K>, family: Family) -> Vec<Row<Allowed>> {
     let surveys = [survey];
     let groups = Groups::of(&surveys, family);
     let protocols = protocols(&surveys, family);
-    let mut answers = Answers::default();
-    let sides = Sides::of((survey, 0), &groups, &protocols, &|_, _| Vec::new(), &mut answers);
-    let mut known: HashMap<Said, Vec<usize>> = HashMap::new();
-    let mut allowed: Numbered<Allowed> = Numbered::default();
+    let mut pool = ResultPool::default();
+    let sides = Sides::of((survey, 0), &groups, &protocols, &|_, _| Vec::new(), &mut pool);
+    let mut cache: HashMap<SideResults, Vec<usize>> = HashMap::new();
+    let mut allowed: Interner<Allowed> = Interner::default();
     let mut pairs = Pairs::default();
     for (client, server) in groups.pairs() {
-        let says = |asked: &[AskedEnds<usize>]| {
-            let asked = match asked {
+        let evaluate = |ends: &[AskedEnds<usize>]| {
+            let ends = match ends {
                 [AskedEnds::Client] => AskedEnds::Client,
-                [AskedEnds::Both(caller)] => AskedEnds::Both(*caller),
+                [AskedEnds::Both(seen_as)] => AskedEnds::Both(*seen_as),
                 _ => AskedEnds::Both(client),
             };
-            let said = sides.between(client, server, asked);
-            let ports = || allowed_ports(&answers, said).into_iter().map(|it| allowed.number(it)).collect();
-            known.entry(said).or_insert_with(ports).clone()
+            let results = sides.between(client, server, ends);
+            let ports = || allowed_ports(&pool, results).into_iter().map(|it| allowed.intern(it)).collect();
+            cache.entry(results).or_insert_with(ports).clone()
         };
-        for Meeting { from, to, what } in groups.meetings(client, server, &surveys, says) {
-            pairs.add(what, from, to);
+        for SubgroupPair { from, to, result } in groups.subgroup_pairs(client, server, &surveys, evaluate) {
+            pairs.add(result, from, to);
         }
     }
-    pairs.apart(&groups, FEW, |number| allowed.get(number).cloned())
+    pairs.separate_rows(&groups, MAX_SEPARATE_CLIENTS, |number| allowed.get(number).cloned())
 }
 
-fn allowed_ports(answers: &Answers, said: Said) -> Vec<Allowed> {
+fn allowed_ports(pool: &ResultPool, results: SideResults) -> Vec<Allowed> {
     let mut all: Vec<Allowed> = Vec::new();
-    for span in answers.verdicts(said).iter().filter(|span| span.says.verdict == Verdict::Allow) {
+    for span in pool.verdicts(results).iter().filter(|span| span.value.verdict == Verdict::Allow) {
         let ports = (span.first, span.last);
-        let calls = answers.calls.get(span.says.calls).cloned().unwrap_or_default();
+        let calls = pool.calls.get(span.value.calls).cloned().unwrap_or_default();
         match all.iter_mut().find(|(protocol, _, of)| *protocol == span.protocol && *of == calls) {
             Some((_, all, _)) => add_range(all, ports),
             None => all.push((span.protocol, vec![ports], calls)),

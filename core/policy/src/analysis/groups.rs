@@ -1,4 +1,4 @@
-//! Parties that no rule distinguishes.
+//! Groups pods and addresses that no rule distinguishes, so that the analysis evaluates only one member of each group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,74 +10,78 @@ use super::{AskedEnds, MOST_GROUPS, Party, Survey};
 use crate::engine::Key;
 use crate::rulebook::Traits;
 
-/// Groups of parties that have addresses of a family, by the rules of one or several surveys.
+/// The groups of all parties in one address family. If several policy sets (surveys) are compared, the members of a
+/// group are indistinguishable in every one of them.
 pub(super) struct Groups<'a> {
     all: Vec<Group<'a>>,
-    /// The groups of nodes by survey, and by the address that others call.
+    /// Maps a survey's index and a node's primary address to the index of the node's group.
     nodes: HashMap<(usize, IpAddr), usize>,
-    /// How many more there are.
+    /// Number of groups dropped because they exceed [`MOST_GROUPS`].
     pub(super) left_out: u64,
 }
 
-/// Parties that no rule distinguishes. A node is alone, as it matters which pods are its own.
+/// Parties that no rule distinguishes. Each node forms its own group, because traffic between a node and its own pods
+/// is treated specially.
 pub(super) struct Group<'a> {
     pub(super) kind: Kind,
-    /// The node's name, if it is one.
+    /// The node's name, if this is a node's group.
     pub(super) node: Option<&'a str>,
     members: Vec<Member<'a>>,
 }
 
-/// What the parties of a group are.
+/// The kind of party that a group contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Pod,
-    /// Also the address of a node on another link.
+    /// A node, or a node's address on an additional link.
     Node,
-    /// Addresses that stand for others like them.
+    /// Sample addresses, each of which represents a range.
     Address,
 }
 
 struct Member<'a> {
     name: &'a str,
-    /// Its addresses in each survey.
-    places: Vec<Place>,
+    /// The member's addresses, one entry per survey.
+    addresses: Vec<MemberAddresses>,
 }
 
-/// The addresses of a party in a family.
+/// A party's addresses in one family: the primary address that clients connect to, and the source address that it uses
+/// towards pods. The two differ only for nodes.
 #[derive(Debug, Clone, Copy)]
-struct Place {
-    called: IpAddr,
-    calls_pods_with: IpAddr,
+struct MemberAddresses {
+    primary: IpAddr,
+    source_to_pods: IpAddr,
 }
 
-/// A group, or some of its members.
+/// A whole group, or a subset of its members.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Part {
+pub(super) struct Subgroup {
     pub(super) group: usize,
-    /// None if all are meant.
+    /// Indexes of the included members, or None for the whole group.
     members: Option<Vec<usize>>,
 }
 
-/// Some of the members of two groups, of which one calls the other.
-pub(super) struct Meeting {
-    pub(super) from: Part,
-    pub(super) to: Part,
-    /// The number of what is said of their connections.
-    pub(super) what: usize,
+/// A set of clients and a set of servers whose connections all have the same result.
+pub(super) struct SubgroupPair {
+    pub(super) from: Subgroup,
+    pub(super) to: Subgroup,
+    /// The interned number of the result.
+    pub(super) result: usize,
 }
 
-/// Returns how many groups an analysis leaves out, as there are more than [`MOST_GROUPS`] in a family.
+/// Returns the number of groups that an analysis skips because their address family has more than [`MOST_GROUPS`].
 pub fn groups_left_out<K: Key>(of: &Survey<'_, K>) -> u64 {
     Family::ALL.into_iter().map(|family| Groups::of(&[of], family).left_out).sum()
 }
 
 impl<'a> Groups<'a> {
-    /// Groups those whom all surveys know, pods first. Every survey knows every address.
+    /// Groups the parties that exist in all surveys, with pod groups first. A bare address counts as existing in every
+    /// survey.
     pub(super) fn of<K: Key>(surveys: &[&Survey<'a, K>], family: Family) -> Groups<'a> {
         let by_name = |survey: &&Survey<'a, K>| -> BTreeMap<&'a str, &'a Party> {
             survey.parties.iter().map(|party| (party.name.as_str(), party)).collect()
         };
-        let known: Vec<BTreeMap<&str, &Party>> = surveys.iter().map(by_name).collect();
+        let parties_by_name: Vec<BTreeMap<&str, &Party>> = surveys.iter().map(by_name).collect();
         let mut named: BTreeMap<(Kind, &str), Option<&str>> = BTreeMap::new();
         let mut taken: BTreeSet<IpAddr> = BTreeSet::new();
         for party in surveys.iter().flat_map(|survey| survey.parties) {
@@ -90,20 +94,22 @@ impl<'a> Groups<'a> {
         let mut groups = Groups { all: Vec::new(), nodes: HashMap::new(), left_out: 0 };
         let mut numbers: HashMap<(Vec<Traits>, Option<&str>), usize> = HashMap::new();
         for ((kind, name), node) in named {
-            let places = known.iter().map(|parties| place(parties.get(name).copied(), name, family));
-            let Some(places) = places.collect::<Option<Vec<Place>>>() else { continue };
-            // Whoever has the address stands for it.
-            if kind == Kind::Address && places.iter().any(|place| taken.contains(&place.called)) {
+            let addresses = parties_by_name
+                .iter()
+                .map(|parties| member_addresses(parties.get(name).copied(), name, family));
+            let Some(addresses) = addresses.collect::<Option<Vec<MemberAddresses>>>() else { continue };
+            // Skip a sample address that belongs to a pod or node, because that party already represents it.
+            if kind == Kind::Address && addresses.iter().any(|member| taken.contains(&member.primary)) {
                 continue;
             }
-            let traits = surveys.iter().zip(&places).flat_map(|(survey, place)| {
-                let other = Some(place.calls_pods_with).filter(|other| *other != place.called);
-                [Some(place.called), other].into_iter().flatten().map(move |it| survey.book.traits(it))
+            let traits = surveys.iter().zip(&addresses).flat_map(|(survey, member)| {
+                let other = Some(member.source_to_pods).filter(|other| *other != member.primary);
+                [Some(member.primary), other].into_iter().flatten().map(move |it| survey.book.traits(it))
             });
             let key = (traits.collect(), Some(name).filter(|_| kind == Kind::Node));
             let next = numbers.len();
             let number = *numbers.entry(key).or_insert(next);
-            let member = Member { name, places };
+            let member = Member { name, addresses };
             match groups.all.get_mut(number) {
                 Some(group) => group.members.push(member),
                 None if number < MOST_GROUPS => groups.all.push(Group { kind, node, members: vec![member] }),
@@ -112,8 +118,8 @@ impl<'a> Groups<'a> {
         }
         groups.left_out = numbers.len().saturating_sub(MOST_GROUPS) as u64;
         for (number, group) in groups.all.iter().enumerate().filter(|(_, group)| group.kind == Kind::Node) {
-            let places = group.members.iter().flat_map(|node| node.places.iter().enumerate());
-            groups.nodes.extend(places.map(|(survey, place)| ((survey, place.called), number)));
+            let addresses = group.members.iter().flat_map(|node| node.addresses.iter().enumerate());
+            groups.nodes.extend(addresses.map(|(survey, member)| ((survey, member.primary), number)));
         }
         groups
     }
@@ -126,69 +132,81 @@ impl<'a> Groups<'a> {
         self.all.get(group)
     }
 
-    /// Every pair of a client's and a server's group.
+    /// Returns every (client group, server group) pair of indexes.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
         let count = self.count();
         (0..count).flat_map(move |client| (0..count).map(move |server| (client, server)))
     }
 
-    /// The addresses by which a member of one group calls one of another, in a survey; None if there are not two of them.
-    pub(super) fn speakers(&self, client: usize, server: usize, survey: usize) -> Option<(IpAddr, IpAddr)> {
+    /// Returns a representative client address and server address for two groups. Returns None if client and server
+    /// would be the same party.
+    pub(super) fn address_pair(
+        &self,
+        client: usize,
+        server: usize,
+        survey: usize,
+    ) -> Option<(IpAddr, IpAddr)> {
         let (from, to) = (self.all.get(client)?, self.all.get(server)?);
         let second = to.members.get(usize::from(client == server))?;
-        speakers(from, from.members.first()?, to, second, survey)
+        address_pair(from, from.members.first()?, to, second, survey)
     }
 
-    /// The members of two groups when one calls the other, by what is said of their connections. That differs only where one is a
-    /// node: then it matters which pods are its own, and on which node a client is.
-    pub(super) fn meetings<K>(
+    /// Splits the connections from one group to another by the results that `evaluate` returns. Results can differ
+    /// within a group only if one end is a node: then it matters which pods run on that node, and which node a client
+    /// runs on.
+    pub(super) fn subgroup_pairs<K>(
         &self,
         client: usize,
         server: usize,
         surveys: &[&Survey<'_, K>],
-        mut says: impl FnMut(&[AskedEnds<usize>]) -> Vec<usize>,
-    ) -> Vec<Meeting> {
+        mut evaluate: impl FnMut(&[AskedEnds<usize>]) -> Vec<usize>,
+    ) -> Vec<SubgroupPair> {
         let Some((from, to)) = self.all.get(client).zip(self.all.get(server)) else { return Vec::new() };
-        let whole = |group| Part { group, members: None };
-        // A party alone does not call itself.
+        let whole = |group| Subgroup { group, members: None };
+        // Connections from a party to itself are not analyzed.
         if client == server && from.members.len() < 2 {
             return Vec::new();
         }
         if client == server || (from.kind != Kind::Node && to.kind != Kind::Node) {
-            let said = says(&vec![AskedEnds::Both(client); surveys.len()]).into_iter();
-            return said.map(|what| Meeting { from: whole(client), to: whole(server), what }).collect();
+            let results = evaluate(&vec![AskedEnds::Both(client); surveys.len()]).into_iter();
+            return results
+                .map(|result| SubgroupPair { from: whole(client), to: whole(server), result })
+                .collect();
         }
         let others = if to.kind == Kind::Node { from } else { to };
-        let mut by_word: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        let mut by_result: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         for member in 0..others.members.len() {
-            let [calling, called] = if to.kind == Kind::Node { [member, 0] } else { [0, member] };
-            let asked = surveys.iter().enumerate();
-            let asked = asked.map(|survey| self.asked((client, calling), (server, called), survey));
-            for what in says(&asked.collect::<Vec<_>>()) {
-                by_word.entry(what).or_default().push(member);
+            let [client_member, server_member] =
+                if to.kind == Kind::Node { [member, 0] } else { [0, member] };
+            let ends = surveys.iter().enumerate();
+            let ends =
+                ends.map(|survey| self.member_ends((client, client_member), (server, server_member), survey));
+            for result in evaluate(&ends.collect::<Vec<_>>()) {
+                by_result.entry(result).or_default().push(member);
             }
         }
-        let meeting = |(what, members): (usize, Vec<usize>)| {
+        let subgroup_pair = |(result, members): (usize, Vec<usize>)| {
             let members = Some(members).filter(|some| some.len() < others.members.len());
             let (from, to) = match to.kind {
-                Kind::Node => (Part { group: client, members }, whole(server)),
-                Kind::Pod | Kind::Address => (whole(client), Part { group: server, members }),
+                Kind::Node => (Subgroup { group: client, members }, whole(server)),
+                Kind::Pod | Kind::Address => (whole(client), Subgroup { group: server, members }),
             };
-            Meeting { from, to, what }
+            SubgroupPair { from, to, result }
         };
-        by_word.into_iter().map(meeting).collect()
+        by_result.into_iter().map(subgroup_pair).collect()
     }
 
-    /// Whose rules are asked when a member of a group calls one of another: each is a group, and the place of one of its members.
-    fn asked<K>(
+    /// Returns the ends at which policy is evaluated for one client and one server. Each is given as (group index,
+    /// member index).
+    fn member_ends<K>(
         &self,
-        (client, calling): (usize, usize),
-        (server, called): (usize, usize),
+        (client, client_member): (usize, usize),
+        (server, server_member): (usize, usize),
         (number, survey): (usize, &&Survey<'_, K>),
     ) -> AskedEnds<usize> {
         let pair = || {
             let (from, to) = (self.all.get(client)?, self.all.get(server)?);
-            speakers(from, from.members.get(calling)?, to, to.members.get(called)?, number)
+            address_pair(from, from.members.get(client_member)?, to, to.members.get(server_member)?, number)
         };
         let Some((from, to)) = pair() else { return AskedEnds::Both(client) };
         match (survey.asked)(from, to) {
@@ -201,34 +219,38 @@ impl<'a> Groups<'a> {
         }
     }
 
-    /// Whether a server's rules see members of a group that call it as they are, and not by the address of their node.
+    /// Returns true if the server's policy sees the client group's own addresses, and false if the clients are
+    /// masqueraded to their node's address.
     pub(super) fn is_seen<K>(&self, client: usize, server: usize, survey: (usize, &&Survey<'_, K>)) -> bool {
         let members = 0..self.all.get(client).map_or(0, |group| group.members.len());
-        // Those of one group are mostly pods of one network, and some may be on the server.
-        let mut seen = members.filter_map(|member| match self.asked((client, member), (server, 0), survey) {
-            AskedEnds::Both(caller) => Some(caller == client),
-            AskedEnds::Neither | AskedEnds::Client => None,
-        });
+        // A group's members are usually pods of one network, so one member represents all. Skip members that run on the
+        // server node, because its ingress policy is not evaluated for them.
+        let mut seen =
+            members.filter_map(|member| match self.member_ends((client, member), (server, 0), survey) {
+                AskedEnds::Both(seen_as) => Some(seen_as == client),
+                AskedEnds::Neither | AskedEnds::Client => None,
+            });
         seen.next() == Some(true)
     }
 
-    /// The groups of nodes.
+    /// Returns the indexes of all node groups.
     pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
         let all = self.all.iter().enumerate();
         all.filter(|(_, group)| group.kind == Kind::Node).map(|(number, _)| number)
     }
 
-    /// Whether only one party is meant, which cannot call itself.
-    pub(super) fn is_single(&self, part: &Part) -> bool {
-        self.all.get(part.group).is_some_and(|group| group.members.len() == 1)
+    /// Returns true if the subgroup's group has exactly one member.
+    pub(super) fn is_single(&self, subgroup: &Subgroup) -> bool {
+        self.all.get(subgroup.group).is_some_and(|group| group.members.len() == 1)
     }
 
-    /// The names of all who are meant, in order.
-    pub(super) fn names<'p>(&self, parts: impl IntoIterator<Item = &'p Part>) -> Vec<String> {
+    /// Returns the sorted names of all members of these subgroups.
+    pub(super) fn names<'p>(&self, subgroups: impl IntoIterator<Item = &'p Subgroup>) -> Vec<String> {
         let mut names = BTreeSet::new();
-        for part in parts {
-            let members = self.all.get(part.group).map(|group| group.members.as_slice()).unwrap_or_default();
-            match &part.members {
+        for subgroup in subgroups {
+            let members =
+                self.all.get(subgroup.group).map(|group| group.members.as_slice()).unwrap_or_default();
+            match &subgroup.members {
                 None => names.extend(members.iter().map(|member| member.name)),
                 Some(some) => names.extend(some.iter().filter_map(|it| members.get(*it)).map(|it| it.name)),
             }
@@ -238,10 +260,11 @@ impl<'a> Groups<'a> {
 }
 
 impl Group<'_> {
-    /// The address of a member in a survey: the one that it calls pods with, or the one that others call.
-    pub(super) fn address(&self, survey: usize, calls_pods: bool) -> Option<IpAddr> {
-        let place = self.members.first()?.places.get(survey)?;
-        Some(if calls_pods { place.calls_pods_with } else { place.called })
+    /// Returns the first member's address in a survey: its source address towards pods if `to_pods` is set, otherwise
+    /// its primary address.
+    pub(super) fn address(&self, survey: usize, to_pods: bool) -> Option<IpAddr> {
+        let member = self.members.first()?.addresses.get(survey)?;
+        Some(if to_pods { member.source_to_pods } else { member.primary })
     }
 }
 
@@ -257,22 +280,22 @@ impl Kind {
     }
 }
 
-fn place(party: Option<&Party>, name: &str, family: Family) -> Option<Place> {
+fn member_addresses(party: Option<&Party>, name: &str, family: Family) -> Option<MemberAddresses> {
     let itself = name.parse::<IpAddr>().ok().filter(|_| party.is_none());
     let addresses = party.map(|party| party.addresses.as_slice()).unwrap_or_default();
     let addresses = addresses.iter().copied().chain(itself);
-    let of_family: Vec<IpAddr> = addresses.filter(|address| Family::of(*address) == family).collect();
-    Some(Place { called: *of_family.first()?, calls_pods_with: *of_family.last()? })
+    let in_family: Vec<IpAddr> = addresses.filter(|address| Family::of(*address) == family).collect();
+    Some(MemberAddresses { primary: *in_family.first()?, source_to_pods: *in_family.last()? })
 }
 
-fn speakers(
+fn address_pair(
     from: &Group<'_>,
     client: &Member<'_>,
     to: &Group<'_>,
     server: &Member<'_>,
     survey: usize,
 ) -> Option<(IpAddr, IpAddr)> {
-    let (client, server) = (client.places.get(survey)?, server.places.get(survey)?);
-    let calls_pod = from.kind == Kind::Node && to.kind == Kind::Pod;
-    Some((if calls_pod { client.calls_pods_with } else { client.called }, server.called))
+    let (client, server) = (client.addresses.get(survey)?, server.addresses.get(survey)?);
+    let to_pod = from.kind == Kind::Node && to.kind == Kind::Pod;
+    Some((if to_pod { client.source_to_pods } else { client.primary }, server.primary))
 }

@@ -1,4 +1,4 @@
-//! Rules that do not do what they seem to.
+//! The policy linter: finds policies and rules that probably do not do what their author intended.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,61 +6,64 @@ use std::net::IpAddr;
 use tartan_model::{Direction, Family, Stage, Verdict};
 use tartan_objects::istio::{HBONE, PROXY_LABEL, has_proxy};
 
+use super::evaluator::{GroupEvaluator, Representative, protocols};
 use super::groups::{Groups, Kind, groups_left_out};
-use super::inquiry::{Inquiry, Representative, protocols};
 use super::{Finding, MOST_GROUPS, Survey};
 use crate::authorization::is_implied;
 use crate::engine::{Engine, Key};
 use crate::explain::{Flow, USUAL_CLIENT_PORT};
 use crate::form::{Action, Endpoint, Policy, PolicyId, Remote, Rule, TCP, Traffic};
 use crate::ports::ICMP;
-use crate::rulebook::asking;
+use crate::rulebook::count_request_rules;
 use crate::{Selector, waypoint};
 
-/// How many pods are named.
-const NAMED: usize = 20;
-/// The code of selectors that nobody fits.
+/// Maximum number of pods listed in a message.
+const MAX_LISTED_PODS: usize = 20;
+/// Finding code for a selector that matches nothing.
 const MATCHES_NOTHING: &str = "SelectorMatchesNothing";
 
-/// What rules do for the parties that are known.
+/// Records which policies and rules have an effect on the known parties.
 #[derive(Default)]
 struct Effects {
-    /// Policies that select an endpoint.
+    /// Policies that select at least one endpoint.
     selecting: BTreeSet<PolicyId>,
-    /// Rules that decide about some connection, or log it.
+    /// Rules that decide or log at least one connection.
     deciding: BTreeSet<(PolicyId, Direction, usize)>,
-    /// Selectors of rules, each alone, that fit a party.
-    fitting: BTreeSet<Remote>,
-    /// The families in which pods and host endpoints have addresses.
+    /// Rule selectors that match at least one party, ignoring the rule's other conditions.
+    matching_selectors: BTreeSet<Remote>,
+    /// The address families in which pods or host endpoints have addresses.
     families: BTreeSet<Family>,
-    /// Policies that let somebody in to pods in ambient mode, but no tunnels.
-    shutting: BTreeSet<Finding>,
-    /// Policies that allow connections, and those that let some pass untracked to which no answers come.
+    /// Findings for policies that admit clients to a pod in Istio's ambient mode, but block its HBONE tunnel port.
+    blocked_tunnels: BTreeSet<Finding>,
+    /// Policies that allow at least one connection.
     allowing: BTreeSet<PolicyId>,
-    unanswered: BTreeSet<PolicyId>,
-    /// There are more groups than are asked about, so that nothing can be said of what has no effect.
+    /// Policies that allow untracked packets whose replies no rule allows.
+    replies_denied: BTreeSet<PolicyId>,
+    /// True if some groups were skipped because of the group limit. The lint then cannot prove that a rule has no
+    /// effect.
     is_partial: bool,
 }
 
-/// Returns what is hardly as it was meant, by policy and rule.
+/// Returns probable mistakes in the policies, sorted by policy and rule.
 pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     let mut effects = Effects::default();
     for family in Family::ALL {
-        effects.look(of, family);
+        effects.record_family(of, family);
     }
     let mut findings: Vec<Finding> = of.book.written().flat_map(|policy| effects.findings(policy)).collect();
-    findings.extend(of.book.written().filter_map(|policy| nobody_asks(of.book.engine(), policy)));
+    findings.extend(of.book.written().filter_map(|policy| missing_proxy(of.book.engine(), policy)));
     findings.extend(effects.is_partial.then(|| incomplete(of)).flatten());
-    findings.extend(super::unmatched::group_denials(of));
-    findings.extend(effects.shutting);
-    findings.extend(effects.unanswered.difference(&effects.allowing).cloned().map(answers_denied));
+    findings.extend(super::unmatched::multicast_denials(of));
+    findings.extend(effects.blocked_tunnels);
+    findings
+        .extend(effects.replies_denied.difference(&effects.allowing).cloned().map(replies_denied_finding));
     findings.sort_unstable();
     findings
 }
 
-/// What is to be said of rules about calls to pods that have nobody who asks.
-fn nobody_asks<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding> {
-    let (rules, pods) = (asking(policy, |_| true), engine.unasked(policy));
+/// Reports a policy whose rules match HTTP requests, but which selects pods without a proxy to enforce those rules.
+fn missing_proxy<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding> {
+    let (rules, pods) = (count_request_rules(policy, |_| true), engine.unasked(policy));
     if rules == 0 || pods.is_empty() {
         return None;
     }
@@ -69,8 +72,8 @@ fn nobody_asks<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding> {
     let message = if engine.has_service_mesh() {
         let mut names: Vec<String> = pods.into_iter().map(Endpoint::full_name).collect();
         names.sort_unstable();
-        let more = names.len().saturating_sub(NAMED);
-        names.truncate(NAMED);
+        let more = names.len().saturating_sub(MAX_LISTED_PODS);
+        names.truncate(MAX_LISTED_PODS);
         let names = names.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() };
         format!(
             "{rules} {ask} about requests and {let_in} nothing in to {names}: no proxy is there; inject one, or \
@@ -85,7 +88,7 @@ fn nobody_asks<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding> {
 }
 
 impl Effects {
-    fn look<K: Key>(&mut self, survey: &Survey<'_, K>, family: Family) {
+    fn record_family<K: Key>(&mut self, survey: &Survey<'_, K>, family: Family) {
         let surveys = [survey];
         let (groups, protocols) = (Groups::of(&surveys, family), protocols(&surveys, family));
         self.is_partial |= groups.left_out > 0;
@@ -93,82 +96,91 @@ impl Effects {
             return;
         }
         let engine = survey.book.engine();
-        let mut inquiry = Inquiry::new(engine, &groups, 0, &protocols);
-        for mine in 0..groups.count() {
-            // A node sees pods of other nodes by the address of their node, if that is how their connections leave it.
-            let is_node = groups.get(mine).is_some_and(|group| group.kind == Kind::Node);
-            let is_seen = |other| !is_node || groups.is_seen(other, mine, (0, &survey));
-            let addresses = [false, true].map(|calls_pods| groups.get(mine)?.address(0, calls_pods));
+        let mut evaluator = GroupEvaluator::new(engine, &groups, 0, &protocols);
+        for own_group in 0..groups.count() {
+            // If pod traffic is masqueraded, a node sees pods of other nodes under their node's address.
+            let is_node = groups.get(own_group).is_some_and(|group| group.kind == Kind::Node);
+            let is_seen = |other| !is_node || groups.is_seen(other, own_group, (0, &survey));
+            let addresses = [false, true].map(|to_pods| groups.get(own_group)?.address(0, to_pods));
             let addresses: BTreeSet<IpAddr> = addresses.into_iter().flatten().collect();
             let mut pods = addresses.iter().flat_map(|address| engine.at(*address)).map(|(_, pod)| pod);
-            let in_tunnels = pods.find(|pod| takes_tunnels(engine, pod));
+            let tunnel_pod = pods.find(|pod| receives_tunnels(engine, pod));
             let directly =
-                in_tunnels.filter(|pod| engine.waypoint_of(pod).is_none()).map(Endpoint::full_name);
+                tunnel_pod.filter(|pod| engine.waypoint_of(pod).is_none()).map(Endpoint::full_name);
             for direction in Direction::ALL {
                 for (slot, _) in addresses.iter().flat_map(|address| engine.at(*address)) {
                     self.families.insert(family);
-                    let about = Stage::ALL.into_iter().flat_map(|at| engine.policies_of(slot, direction, at));
-                    self.selecting.extend(about.map(|policy| policy.id.clone()));
+                    let policies =
+                        Stage::ALL.into_iter().flat_map(|at| engine.policies_of(slot, direction, at));
+                    self.selecting.extend(policies.map(|policy| policy.id.clone()));
                 }
-                let is_reached = self.ask(&mut inquiry, (mine, direction), directly.as_deref(), &is_seen);
+                let is_reached =
+                    self.record_group(&mut evaluator, (own_group, direction), directly.as_deref(), &is_seen);
                 if is_reached && direction == Direction::Ingress {
-                    self.shutting.extend(in_tunnels.and_then(|pod| waypoint_shut_out(engine, pod, family)));
+                    self.blocked_tunnels
+                        .extend(tunnel_pod.and_then(|pod| waypoint_blocked(engine, pod, family)));
                 }
             }
         }
         let selectors: BTreeSet<Remote> =
             survey.book.written().flat_map(Policy::all_rules).flat_map(selectors).collect();
-        self.fitting.extend(selectors.into_iter().filter(|selector| inquiry.has(selector)));
+        self.matching_selectors
+            .extend(selectors.into_iter().filter(|selector| evaluator.any_party_matches(selector)));
     }
 
-    /// Notes the rules about a group that decide about connections with others. `in_tunnels` is the name of a pod of it if
-    /// other pods' connections come to it in tunnels, from themselves; `is_seen` tells whether another group calls this
-    /// one with its own address. Returns whether a pod may connect by TCP.
-    fn ask<K: Key>(
+    /// Evaluates a group's rules against all peers, and records the rules that decide a connection. Returns true if the
+    /// rules allow TCP with some pod.
+    ///
+    /// `tunnel_pod` names a pod of the group if clients open HBONE tunnels to it directly, without a waypoint.
+    /// `is_seen` returns true if a client group arrives with its own address, without masquerading.
+    fn record_group<K: Key>(
         &mut self,
-        inquiry: &mut Inquiry<'_, K>,
-        (mine, direction): (usize, Direction),
-        in_tunnels: Option<&str>,
+        evaluator: &mut GroupEvaluator<'_, K>,
+        (own_group, direction): (usize, Direction),
+        tunnel_pod: Option<&str>,
         is_seen: &dyn Fn(usize) -> bool,
     ) -> bool {
-        let Some(distinction) = inquiry.distinction(mine, direction) else { return false };
-        let in_tunnels = in_tunnels.filter(|_| direction == Direction::Ingress);
+        let Some(peer_classes) = evaluator.peer_classes(own_group, direction) else { return false };
+        let tunnel_pod = tunnel_pod.filter(|_| direction == Direction::Ingress);
         let mut is_reached = false;
-        let others = distinction.classes.iter().enumerate();
+        let others = peer_classes.classes.iter().enumerate();
         let seen = others.filter(|(other, _)| direction == Direction::Egress || is_seen(*other));
         let seen: BTreeSet<usize> = seen.filter_map(|(_, class)| *class).collect();
-        let all = distinction.representatives.into_iter().enumerate();
+        let all = peer_classes.representatives.into_iter().enumerate();
         for (_, Representative { group: other, ports, client_ports }) in
             all.filter(|(class, _)| seen.contains(class))
         {
-            let (mut is_let_in, mut shut_by) = (false, None);
+            let (mut is_allowed, mut blocked_by) = (false, None);
             for (protocol, first, last) in &ports {
                 for client_port in &client_ports {
-                    let asked = (*protocol, *first, *client_port);
-                    let Some(told) = inquiry.ask((mine, direction), other, asked) else { continue };
+                    let traffic = (*protocol, *first, *client_port);
+                    let Some(explanation) = evaluator.evaluate((own_group, direction), other, traffic) else {
+                        continue;
+                    };
                     let is_tcp = *protocol == TCP;
-                    is_let_in |= is_tcp && told.verdict == Verdict::Allow;
-                    if is_tcp && told.verdict == Verdict::Deny && (*first..=*last).contains(&HBONE) {
-                        shut_by = told.decisive;
+                    is_allowed |= is_tcp && explanation.verdict == Verdict::Allow;
+                    if is_tcp && explanation.verdict == Verdict::Deny && (*first..=*last).contains(&HBONE) {
+                        blocked_by = explanation.decisive;
                     }
-                    match told.steps.last() {
+                    match explanation.steps.last() {
                         Some(step) if step.is_unanswered => {
-                            self.unanswered.insert(step.policy.clone());
+                            self.replies_denied.insert(step.policy.clone());
                         }
                         Some(step) if step.action == Some(Action::Allow) => {
                             self.allowing.insert(step.policy.clone());
                         }
                         _ => {}
                     }
-                    let decisive = told.steps.into_iter().filter(|step| step.action.is_some());
+                    let decisive = explanation.steps.into_iter().filter(|step| step.action.is_some());
                     self.deciding
                         .extend(decisive.filter_map(|step| Some((step.policy, direction, step.rule?))));
                 }
             }
-            let is_pod_let_in = is_let_in && inquiry.is_pod(other);
-            is_reached |= is_pod_let_in;
-            let shut_by = shut_by.filter(|_| is_pod_let_in);
-            self.shutting.extend(in_tunnels.zip(shut_by).map(|(pod, step)| tunnels_shut(pod, step.policy)));
+            let is_pod_allowed = is_allowed && evaluator.is_pod(other);
+            is_reached |= is_pod_allowed;
+            let blocked_by = blocked_by.filter(|_| is_pod_allowed);
+            self.blocked_tunnels
+                .extend(tunnel_pod.zip(blocked_by).map(|(pod, step)| tunnel_port_blocked(pod, step.policy)));
         }
         is_reached
     }
@@ -176,16 +188,16 @@ impl Effects {
     fn findings(&self, policy: &Policy) -> Vec<Finding> {
         let id = || policy.id.clone();
         if !self.is_partial && !self.selecting.contains(&policy.id) {
-            return vec![selects_nobody(policy)];
+            return vec![selects_no_endpoint(policy)];
         }
         let mut findings = Vec::new();
         for direction in Direction::ALL {
             let rules = policy.rules(direction).unwrap_or_default();
-            for same in rules.chunk_by(|one, next| one.number == next.number) {
-                let written = same.first().filter(|rule| !is_implied(policy, rule));
+            for expanded in rules.chunk_by(|one, next| one.number == next.number) {
+                let written = expanded.first().filter(|rule| !is_implied(policy, rule));
                 let Some(number) = written.map(|rule| rule.number) else { continue };
                 let decides = self.deciding.contains(&(policy.id.clone(), direction, number));
-                if let Some((code, message, selector)) = self.about(rules, same, decides) {
+                if let Some((code, message, selector)) = self.check_rule(rules, expanded, decides) {
                     let message = format!("{direction} rule {number} {message}");
                     findings.push(Finding { policy: id(), rule: Some(number), code, message, selector });
                 }
@@ -194,28 +206,30 @@ impl Effects {
         findings
     }
 
-    /// What is wrong with a rule, which may stand for several, among those of its direction; with the selector that nobody fits, if
-    /// it is that.
-    fn about(
+    /// Checks one rule as the user wrote it. `expanded` holds the internal rules that it was translated to, and `rules`
+    /// all rules of that direction. Returns the finding's code, its message, and the selector that matches nothing, if
+    /// any.
+    fn check_rule(
         &self,
         rules: &[Rule],
-        same: &[Rule],
+        expanded: &[Rule],
         decides: bool,
     ) -> Option<(&'static str, String, Option<Selector>)> {
-        if allows_by_accident(rules, same) {
+        if allows_by_accident(rules, expanded) {
             let message = "allows every connection: name what it should match, or delete the others";
             return Some(("AllowsEverything", message.into(), None));
         }
-        // Whether a rule about calls decides depends on them.
-        if self.is_partial || decides || same.iter().any(|rule| rule.call.is_some()) {
+        // Whether an HTTP rule decides anything depends on the requests, which the lint does not know.
+        if self.is_partial || decides || expanded.iter().any(|rule| rule.call.is_some()) {
             return None;
         }
-        // Many write the same for both families, and have one.
-        if same.iter().filter_map(only_family).any(|family| !self.families.contains(&family)) {
+        // Users often write a rule for each IP family even in a single-stack cluster, so do not report the unused one.
+        if expanded.iter().filter_map(only_family).any(|family| !self.families.contains(&family)) {
             return None;
         }
-        let idle = same.iter().flat_map(selectors).find(|selector| !self.fitting.contains(selector));
-        if let Some(selector) = idle.and_then(|idle| idle.selector) {
+        let unmatched =
+            expanded.iter().flat_map(selectors).find(|selector| !self.matching_selectors.contains(selector));
+        if let Some(selector) = unmatched.and_then(|unmatched| unmatched.selector) {
             let message = format!("matches nothing: nobody fits {selector}");
             return Some((MATCHES_NOTHING, message, Some(selector)));
         }
@@ -224,12 +238,12 @@ impl Effects {
     }
 }
 
-/// Whether connections of other pods come to a pod in tunnels, as it is in ambient mode.
-fn takes_tunnels<K: Key>(engine: &Engine<K>, pod: &Endpoint) -> bool {
+/// Returns true if the pod is in Istio's ambient mode, where connections from other pods arrive in HBONE tunnels.
+fn receives_tunnels<K: Key>(engine: &Engine<K>, pod: &Endpoint) -> bool {
     engine.mesh_role(pod).is_ambient && !has_proxy(&pod.labels)
 }
 
-pub(super) fn selects_nobody(policy: &Policy) -> Finding {
+pub(super) fn selects_no_endpoint(policy: &Policy) -> Finding {
     let message = format!("selector {} matches no endpoint", policy.selector);
     let selector = Some(policy.selector.clone());
     Finding { policy: policy.id.clone(), rule: None, code: MATCHES_NOTHING, message, selector }
@@ -251,7 +265,8 @@ pub(super) fn unmatched_rule(
     }
 }
 
-/// Says that the analysis was cut short. It is filed under the policy with the most rules, which is the likely cause.
+/// Reports that the analysis was cut short. The finding names the policy with the most rules, which is the likely
+/// cause.
 fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
     let policy = of.book.written().max_by_key(|policy| policy.all_rules().count())?.id.clone();
     let message = format!(
@@ -262,13 +277,13 @@ fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
     Some(Finding { policy, rule: None, code: "AnalysisIncomplete", message, selector: None })
 }
 
-fn answers_denied(policy: PolicyId) -> Finding {
+fn replies_denied_finding(policy: PolicyId) -> Finding {
     let message = "it has doNotTrack and lets packets pass whose answers no rule allows; write rules for them in the \
                    other direction, as {action: Allow, protocol: TCP, source: {ports: [80]}} for a server";
     Finding { policy, rule: None, code: "AnswersDenied", message: message.into(), selector: None }
 }
 
-fn tunnels_shut(pod: &str, policy: PolicyId) -> Finding {
+fn tunnel_port_blocked(pod: &str, policy: PolicyId) -> Finding {
     let message = format!(
         "{pod} is in ambient mode and takes TCP from other pods, but not on port {HBONE}, where their \
          connections arrive; allow that port, too"
@@ -276,8 +291,8 @@ fn tunnels_shut(pod: &str, policy: PolicyId) -> Finding {
     Finding { policy, rule: None, code: "HbonePortShut", message, selector: None }
 }
 
-/// What is wrong if a pod uses a waypoint whose own pods do not get their tunnels through to it.
-fn waypoint_shut_out<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) -> Option<Finding> {
+/// Reports a policy that blocks the HBONE tunnels from a pod's waypoint proxy to the pod.
+fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) -> Option<Finding> {
     let gateway = engine.waypoint_of(pod)?;
     let namespace = gateway.namespace.as_ref()?;
     let in_family = |address: &&IpAddr| Family::of(**address) == family;
@@ -285,21 +300,21 @@ fn waypoint_shut_out<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family)
     let pods = engine.pods_in(namespace, &Selector::All).into_iter().map(|(_, pod)| pod);
     let of_waypoint =
         pods.filter(|pod| waypoint::gateway_of(&pod.labels, namespace).as_ref() == Some(&gateway));
-    let shut_by = of_waypoint.flat_map(|pod| &pod.addresses).filter(in_family).find_map(|client| {
+    let blocked_by = of_waypoint.flat_map(|pod| &pod.addresses).filter(in_family).find_map(|client| {
         let (port, client_port) = (HBONE, USUAL_CLIENT_PORT);
         let flow = Flow { client: *client, server, protocol: TCP, port, client_port };
-        let told = engine.explain_side(&flow, Direction::Ingress);
-        told.decisive.filter(|_| told.verdict == Verdict::Deny)
+        let explanation = engine.explain_side(&flow, Direction::Ingress);
+        explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)
     })?;
     let message = format!(
         "connections of other pods come to {} from the waypoint {gateway}, which does not reach port {HBONE} there; allow \
          that port for its pods",
         pod.full_name()
     );
-    Some(Finding { policy: shut_by.policy, rule: None, code: "HbonePortShut", message, selector: None })
+    Some(Finding { policy: blocked_by.policy, rule: None, code: "HbonePortShut", message, selector: None })
 }
 
-/// The selectors of a rule, each alone.
+/// Returns each selector of a rule as a peer condition of its own, without the rule's other conditions.
 pub(super) fn selectors(rule: &Rule) -> Vec<Remote> {
     let remotes = rule.own.iter().chain(rule.remotes.iter().flatten());
     let alone = remotes.filter(|remote| remote.selector.is_some()).map(|remote| Remote {
@@ -310,27 +325,28 @@ pub(super) fn selectors(rule: &Rule) -> Vec<Remote> {
     alone.collect()
 }
 
-/// The family that a rule is about, if it is about one only.
+/// Returns the rule's address family if the rule can match only one family.
 fn only_family(rule: &Rule) -> Option<Family> {
     let by_protocol = |traffic: &Traffic| {
         let mut all = ICMP.into_iter().zip(Family::ALL);
         all.find(|(icmp, _)| *icmp == traffic.protocol).map(|(_, family)| family)
     };
-    let by_nets = |remote: &Remote| common(remote.nets.as_ref()?.iter().map(|net| Some(net.family())));
-    let of_traffic = || common(rule.traffic.iter().flatten().map(by_protocol));
-    let of_remotes = || common(rule.remotes.iter().flatten().map(by_nets));
+    let by_nets = |remote: &Remote| common_family(remote.nets.as_ref()?.iter().map(|net| Some(net.family())));
+    let of_traffic = || common_family(rule.traffic.iter().flatten().map(by_protocol));
+    let of_remotes = || common_family(rule.remotes.iter().flatten().map(by_nets));
     rule.family.or_else(of_traffic).or_else(of_remotes)
 }
 
-/// The family that all of these name.
-fn common(mut families: impl Iterator<Item = Option<Family>>) -> Option<Family> {
+/// Returns the family that all items share, or None if they differ or there are none.
+fn common_family(mut families: impl Iterator<Item = Option<Family>>) -> Option<Family> {
     let first = families.next()??;
     families.all(|other| other == Some(first)).then_some(first)
 }
 
-/// Whether a rule allows everything beside others that only allow, which it leaves without effect.
-fn allows_by_accident(rules: &[Rule], same: &[Rule]) -> bool {
-    let [rule] = same else { return false };
+/// Returns true if a rule allows everything and so makes the policy's other rules pointless. An allow-all rule that
+/// follows a Deny or Pass rule is taken to be intentional.
+fn allows_by_accident(rules: &[Rule], expanded: &[Rule]) -> bool {
+    let [rule] = expanded else { return false };
     let mut before = rules.iter().take_while(|other| other.number != rule.number);
     *rule == Rule::new(rule.number, Action::Allow)
         && rules.iter().any(|other| other.number != rule.number)
@@ -343,7 +359,7 @@ mod tests {
     use crate::form::PortSet;
 
     #[test]
-    fn some_rules_are_about_one_family() {
+    fn only_family_is_derived_from_ranges_and_icmp() {
         let to = |nets: &[&str]| Remote {
             nets: Some(nets.iter().filter_map(|net| net.parse().ok()).collect()),
             ..Remote::default()
@@ -354,7 +370,7 @@ mod tests {
         let (ipv4, ipv6) = (to(&["10.0.0.0/8"]), to(&["2001:db8::/32", "fd00::/8"]));
         assert_eq!(only(vec![ipv6.clone()]), Some(Family::Ipv6));
         assert_eq!(only(vec![ipv4, ipv6.clone()]), None);
-        assert_eq!(only(vec![ipv6, Remote::default()]), None, "that is everybody");
+        assert_eq!(only(vec![ipv6, Remote::default()]), None, "the default peer matches any address");
         let ping = Traffic { protocol: 58, server: PortSet::default(), client: PortSet::default() };
         let ping = Rule { traffic: Some(vec![ping]), ..Rule::new(0, Action::Allow) };
         assert_eq!(only_family(&ping), Some(Family::Ipv6));

@@ -1,38 +1,44 @@
-//! Pairs of groups of which the same is said, in as few rows as possible.
+//! Collects the results for pairs of client and server groups, and merges equal results into as few output rows as
+//! possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::groups::{Groups, Part};
+use super::groups::{Groups, Subgroup};
 
-type Clients = BTreeSet<Part>;
+type Clients = BTreeSet<Subgroup>;
 
-/// Clients by what is said of their connections, and by server.
+/// Maps a result's number and a server subgroup to the clients that get this result.
 #[derive(Default)]
-pub(super) struct Pairs(BTreeMap<(usize, Part), Clients>);
+pub(super) struct Pairs(BTreeMap<(usize, Subgroup), Clients>);
 
-/// Something that is said of connections from each of these to each of those.
+/// A result that applies to connections from every client in `from` to every server in `to`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Row<W> {
     pub(super) to: Vec<String>,
     pub(super) from: Vec<String>,
-    pub(super) what: W,
+    pub(super) result: W,
 }
 
 impl Pairs {
-    /// Notes what is said of connections, by its number.
-    pub(super) fn add(&mut self, what: usize, from: Part, to: Part) {
-        self.0.entry((what, to)).or_default().insert(from);
+    /// Records the interned result for connections from `from` to `to`.
+    pub(super) fn add(&mut self, result: usize, from: Subgroup, to: Subgroup) {
+        self.0.entry((result, to)).or_default().insert(from);
     }
 
-    /// Joins servers that have the same clients.
-    pub(super) fn joined<W>(self, groups: &Groups<'_>, what: impl Fn(usize) -> Option<W>) -> Vec<Row<W>> {
-        let mut alike: BTreeMap<(usize, Clients), Vec<(Part, Clients)>> = BTreeMap::new();
-        for ((what, to), from) in self.0 {
-            // A party alone does not call itself, so it may stand among its own clients.
+    /// Returns rows in which servers with the same result and the same clients are merged.
+    pub(super) fn merged_rows<W>(
+        self,
+        groups: &Groups<'_>,
+        resolve: impl Fn(usize) -> Option<W>,
+    ) -> Vec<Row<W>> {
+        let mut alike: BTreeMap<(usize, Clients), Vec<(Subgroup, Clients)>> = BTreeMap::new();
+        for ((result, to), from) in self.0 {
+            // A single party's connections to itself are not analyzed, so it can be added to its own clients. That lets
+            // more rows merge.
             let itself = groups.is_single(&to).then(|| to.clone());
             let clients = from.iter().cloned().chain(itself).collect();
-            alike.entry((what, clients)).or_default().push((to, from));
+            alike.entry((result, clients)).or_default().push((to, from));
         }
         let rows = alike.into_iter().filter_map(|((number, clients), servers)| {
             let from = match servers.as_slice() {
@@ -40,39 +46,40 @@ impl Pairs {
                 _ => &clients,
             };
             let (from, to) = (groups.names(from), groups.names(servers.iter().map(|(to, _)| to)));
-            Some(Row { to, from, what: what(number)? })
+            Some(Row { to, from, result: resolve(number)? })
         });
         rows.collect()
     }
 
-    /// Leaves servers apart, and their clients if they are at most `few`.
-    pub(super) fn apart<W>(
+    /// Returns separate rows for each server subgroup. Client subgroups also get a row each, unless there are more than
+    /// `max_clients` of them.
+    pub(super) fn separate_rows<W>(
         self,
         groups: &Groups<'_>,
-        few: usize,
-        what: impl Fn(usize) -> Option<W>,
+        max_clients: usize,
+        resolve: impl Fn(usize) -> Option<W>,
     ) -> Vec<Row<W>> {
         let mut rows = Vec::new();
         for ((number, to), from) in self.0 {
             let to = groups.names([&to]);
             let from: Vec<Vec<String>> = match from.len() {
-                count if count > few => vec![groups.names(&from)],
+                count if count > max_clients => vec![groups.names(&from)],
                 _ => from.iter().map(|part| groups.names([part])).collect(),
             };
-            let row = |from| Some(Row { to: to.clone(), from, what: what(number)? });
+            let row = |from| Some(Row { to: to.clone(), from, result: resolve(number)? });
             rows.extend(from.into_iter().filter_map(row));
         }
         rows
     }
 }
 
-/// Joins the rows of IPv4 and IPv6 that say the same of the same pods and nodes.
-pub(super) fn of_both_families<W: Ord + Clone>([ipv4, ipv6]: [Vec<Row<W>>; 2]) -> Vec<Row<W>> {
+/// Merges IPv4 and IPv6 rows that have the same result for the same pods and nodes.
+pub(super) fn merge_families<W: Ord + Clone>([ipv4, ipv6]: [Vec<Row<W>>; 2]) -> Vec<Row<W>> {
     let named = |names: &[String]| -> Vec<String> {
         names.iter().filter(|name| name.parse::<IpAddr>().is_err()).cloned().collect()
     };
     let key = |row: &Row<W>| {
-        let key = (row.what.clone(), named(&row.from), named(&row.to));
+        let key = (row.result.clone(), named(&row.from), named(&row.to));
         Some(key).filter(|(_, from, to)| !from.is_empty() && !to.is_empty())
     };
     let mut rows = ipv4;

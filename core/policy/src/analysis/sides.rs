@@ -1,130 +1,143 @@
-//! What the rules at both ends of connections say, by group and port.
+//! Precomputes the egress and ingress verdicts for every pair of groups, by port range.
 
 use std::collections::BTreeSet;
 
 use tartan_model::{Direction, Verdict};
 
+use super::evaluator::{GroupEvaluator, Representative};
 use super::groups::Groups;
-use super::inquiry::{Inquiry, Representative};
-use super::numbered::Numbered;
+use super::interner::Interner;
 use super::spans::{Span, first_port, marked, overlay, push};
-use super::{AskedEnds, Decider, Survey};
+use super::{AskedEnds, DecidingRule, Survey};
 use crate::engine::Key;
 use crate::explain::USUAL_CLIENT_PORT;
 use crate::form::Action;
 
-/// What becomes of a connection.
+/// The verdict for a connection, with the rule that decided it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Opinion {
+pub(super) struct Outcome {
     pub(super) verdict: Verdict,
-    /// The number of who decides; None if nobody does.
+    /// The interned number of the deciding rule, or None if no rule decides.
     pub(super) by: Option<usize>,
-    /// The number of the only calls that are allowed in it.
+    /// The interned number of the list of allowed HTTP requests.
     pub(super) calls: usize,
 }
 
-/// Everything that rules have said, each once.
+/// Interned evaluation results. Many pairs of groups have the same result, which is stored only once.
 #[derive(Default)]
-pub(super) struct Answers {
-    lines: Numbered<Vec<Span<Opinion>>>,
-    pub(super) deciders: Numbered<Decider>,
-    /// Texts about calls; none stands for all of them.
-    pub(super) calls: Numbered<Vec<String>>,
+pub(super) struct ResultPool {
+    span_lists: Interner<Vec<Span<Outcome>>>,
+    pub(super) deciding_rules: Interner<DecidingRule>,
+    /// Lists of allowed HTTP requests. An empty list means that requests are not restricted.
+    pub(super) calls: Interner<Vec<String>>,
 }
 
-/// What the rules of a survey say about each pair of groups, as numbers among the [`Answers`].
+/// The egress and ingress results for each pair of groups. Each entry is the number of a span list in the
+/// [`ResultPool`].
 pub(super) struct Sides {
-    /// By client, and then server.
+    /// Indexed by client group, then by server group.
     egress: Vec<Vec<usize>>,
-    /// By server, and then client.
+    /// Indexed by server group, then by client group.
     ingress: Vec<Vec<usize>>,
-    /// What is said where no policy is asked.
-    silence: usize,
+    /// The result for an end where no policy is evaluated: all ports are allowed.
+    unrestricted: usize,
 }
 
-/// Ports of a node that are open whatever its rules say: protocol, first and last.
+/// Returns the ports of a node that stay open regardless of policy, as (protocol, first port, last port).
 pub(super) type NodePorts<'a> = dyn Fn(&str, Direction) -> Vec<(u8, u16, u16)> + 'a;
 
-/// What both sides say of connections of a pair: egress and ingress.
-pub(super) type Said = [usize; 2];
+/// The interned egress result and ingress result for one pair of groups.
+pub(super) type SideResults = [usize; 2];
 
 impl Sides {
-    /// Asks the rules of the survey of this number among those that the groups are made for. Some ports of nodes are open
-    /// whatever these say.
+    /// Evaluates a survey's policies for all pairs of groups. `number` is the survey's index among those that `groups`
+    /// was built from. The node ports that `open` returns are always allowed.
     pub(super) fn of<K: Key>(
         (survey, number): (&Survey<'_, K>, usize),
         groups: &Groups<'_>,
         protocols: &BTreeSet<u8>,
         open: &NodePorts<'_>,
-        answers: &mut Answers,
+        pool: &mut ResultPool,
     ) -> Sides {
-        let nobody = Opinion { verdict: Verdict::Allow, by: None, calls: answers.calls.number(Vec::new()) };
-        let silence = protocols.iter().map(|protocol| Span {
+        let default_allow =
+            Outcome { verdict: Verdict::Allow, by: None, calls: pool.calls.intern(Vec::new()) };
+        let unrestricted = protocols.iter().map(|protocol| Span {
             protocol: *protocol,
             first: first_port(*protocol),
             last: u16::MAX,
-            says: nobody,
+            value: default_allow,
         });
-        let silence = answers.lines.number(silence.collect());
-        let mut inquiry = Inquiry::new(survey.book.engine(), groups, number, protocols);
-        let mut row = |mine: usize, direction: Direction| {
-            let Some(distinction) = inquiry.distinction(mine, direction) else {
-                return vec![silence; groups.count()];
+        let unrestricted = pool.span_lists.intern(unrestricted.collect());
+        let mut evaluator = GroupEvaluator::new(survey.book.engine(), groups, number, protocols);
+        let mut row = |own_group: usize, direction: Direction| {
+            let Some(peer_classes) = evaluator.peer_classes(own_group, direction) else {
+                return vec![unrestricted; groups.count()];
             };
-            let open = groups.get(mine).and_then(|group| group.node).map(|node| open(node, direction));
+            let open = groups.get(own_group).and_then(|group| group.node).map(|node| open(node, direction));
             let open = open.map(|ports| marked(protocols, &ports)).unwrap_or_default();
-            let hear = |Representative { group: other, ports, .. }: &Representative| {
-                let mut line = Vec::new();
+            let evaluate_class = |Representative { group: other, ports, .. }: &Representative| {
+                let mut spans = Vec::new();
                 for &(protocol, first, last) in ports {
-                    let asked = (protocol, first, USUAL_CLIENT_PORT);
-                    let says = inquiry.ask((mine, direction), *other, asked).map_or(nobody, |told| {
-                        // Behind the last tier nobody decides.
-                        let decides = |action| told.verdict == Verdict::Deny || action == Some(Action::Allow);
-                        let by = told.decisive.filter(|step| decides(step.action)).map(|step| {
-                            let (policy, rule) = (step.policy, step.rule);
-                            answers.deciders.number(Decider { direction, policy, rule })
-                        });
-                        Opinion { verdict: told.verdict, by, calls: answers.calls.number(told.calls) }
-                    });
-                    push(&mut line, Span { protocol, first, last, says });
+                    let traffic = (protocol, first, USUAL_CLIENT_PORT);
+                    let value = evaluator.evaluate((own_group, direction), *other, traffic).map_or(
+                        default_allow,
+                        |explanation| {
+                            // A connection that passes all tiers is allowed by default, without a deciding rule.
+                            let decides = |action| {
+                                explanation.verdict == Verdict::Deny || action == Some(Action::Allow)
+                            };
+                            let by = explanation.decisive.filter(|step| decides(step.action)).map(|step| {
+                                let (policy, rule) = (step.policy, step.rule);
+                                pool.deciding_rules.intern(DecidingRule { direction, policy, rule })
+                            });
+                            Outcome {
+                                verdict: explanation.verdict,
+                                by,
+                                calls: pool.calls.intern(explanation.calls),
+                            }
+                        },
+                    );
+                    push(&mut spans, Span { protocol, first, last, value });
                 }
                 if !open.is_empty() {
-                    line = overlay(&line, &open, |says, is_open| if is_open { nobody } else { says });
+                    spans =
+                        overlay(&spans, &open, |value, is_open| if is_open { default_allow } else { value });
                 }
-                answers.lines.number(line)
+                pool.span_lists.intern(spans)
             };
-            let lines: Vec<usize> = distinction.representatives.iter().map(hear).collect();
-            let line = |class: &Option<usize>| class.and_then(|class| lines.get(class).copied());
-            distinction.classes.iter().map(|class| line(class).unwrap_or(silence)).collect()
+            let span_lists: Vec<usize> = peer_classes.representatives.iter().map(evaluate_class).collect();
+            let spans = |class: &Option<usize>| class.and_then(|class| span_lists.get(class).copied());
+            peer_classes.classes.iter().map(|class| spans(class).unwrap_or(unrestricted)).collect()
         };
-        let mut rows = |direction| (0..groups.count()).map(|mine| row(mine, direction)).collect();
-        Sides { egress: rows(Direction::Egress), ingress: rows(Direction::Ingress), silence }
+        let mut rows = |direction| (0..groups.count()).map(|own_group| row(own_group, direction)).collect();
+        Sides { egress: rows(Direction::Egress), ingress: rows(Direction::Ingress), unrestricted }
     }
 
-    /// What those who are asked say of connections from one group to another.
-    pub(super) fn between(&self, client: usize, server: usize, asked: AskedEnds<usize>) -> Said {
-        let said = |rows: &[Vec<usize>], mine: usize, other: usize| {
-            rows.get(mine).and_then(|row| row.get(other)).copied().unwrap_or(self.silence)
+    /// Returns the results for connections from one group to another. An end that is not evaluated allows everything.
+    pub(super) fn between(&self, client: usize, server: usize, ends: AskedEnds<usize>) -> SideResults {
+        let lookup = |rows: &[Vec<usize>], own_group: usize, other: usize| {
+            rows.get(own_group).and_then(|row| row.get(other)).copied().unwrap_or(self.unrestricted)
         };
-        let egress = || said(&self.egress, client, server);
-        match asked {
-            AskedEnds::Neither => [self.silence; 2],
-            AskedEnds::Client => [egress(), self.silence],
-            AskedEnds::Both(caller) => [egress(), said(&self.ingress, server, caller)],
+        let egress = || lookup(&self.egress, client, server);
+        match ends {
+            AskedEnds::Neither => [self.unrestricted; 2],
+            AskedEnds::Client => [egress(), self.unrestricted],
+            AskedEnds::Both(seen_as) => [egress(), lookup(&self.ingress, server, seen_as)],
         }
     }
 }
 
-impl Answers {
-    /// What becomes of connections of which both sides say this.
-    pub(super) fn verdicts(&self, [egress, ingress]: Said) -> Vec<Span<Opinion>> {
-        let line = |number| self.lines.get(number).map(Vec::as_slice).unwrap_or_default();
-        // The stricter decides; of two that allow it is the server's. Only there calls are asked about.
-        overlay(line(egress), line(ingress), |egress: Opinion, ingress: Opinion| {
+impl ResultPool {
+    /// Combines an egress result and an ingress result into final verdicts by port range.
+    pub(super) fn verdicts(&self, [egress, ingress]: SideResults) -> Vec<Span<Outcome>> {
+        let spans = |number| self.span_lists.get(number).map(Vec::as_slice).unwrap_or_default();
+        // A deny at either end wins. If both ends allow, report the server's rule. Only the server's side can restrict
+        // HTTP requests.
+        overlay(spans(egress), spans(ingress), |egress: Outcome, ingress: Outcome| {
             if egress.verdict == Verdict::Deny {
                 egress
             } else {
-                Opinion { by: ingress.by.or(egress.by), ..ingress }
+                Outcome { by: ingress.by.or(egress.by), ..ingress }
             }
         })
     }

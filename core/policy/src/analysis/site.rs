@@ -1,10 +1,10 @@
-//! Objects of files, asked without an agent.
+//! Builds a model of a cluster from manifest files, so that policies can be analyzed without a running agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use tartan_api::explain::{Explain, Party as Asked, Place, RuleName};
+use tartan_api::explain::{Explain, Party as PartyRef, Place, RuleName};
 use tartan_model::{Cidr, Family, Name, PolicyName};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
@@ -20,44 +20,45 @@ use crate::call::{Call, Certificate, HttpCall};
 use crate::engine::DEFAULT_ALLOW;
 use crate::explain::{Explanation, Flow};
 use crate::form::{Endpoint, Kind, NamedPort, PolicyId};
-use crate::rulebook::{Rulebook, asks_requests, host_endpoint};
+use crate::rulebook::{Rulebook, has_http_rules, host_endpoint};
 
-/// The first addresses of pods and nodes, which have none in files: of ranges that nobody uses (RFC 1112, section 4; RFC 6666).
-const FIRST: (u32, u128) = (0xf000_0000, 0x0100 << 112);
-/// The API version of Gateways, which waypoints are.
-const GATEWAYS: &str = "gateway.networking.k8s.io/v1";
+/// Manifests give pods and nodes no addresses, so synthetic ones are counted up from these bases. Both lie in reserved
+/// ranges: 240.0.0.0/4 (RFC 1112, section 4) and 100::/64 (RFC 6666).
+const SYNTHETIC_BASES: (u32, u128) = (0xf000_0000, 0x0100 << 112);
+/// API version of the Gateway kind. An Istio waypoint is declared as a Gateway.
+const GATEWAY_API_VERSION: &str = "gateway.networking.k8s.io/v1";
 
-/// Everything that files say about policies.
+/// The policies, pods and nodes that a set of manifest files describes.
 pub struct Site {
     book: Rulebook<String>,
     parties: Vec<Party>,
     sources: BTreeMap<PolicyId, Source>,
-    /// The names of labels that host endpoints have.
+    /// The label keys that occur on any host endpoint.
     host_labels: BTreeSet<String>,
 }
 
-/// Why nothing can be said of a connection.
+/// The reason why a connection between two parties cannot be evaluated.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UnknownParty {
-    /// There is no such pod or node.
+    /// The manifests define no such pod or node.
     #[error("the files have no {0}: name a Pod, a workload or a node of theirs, or an address")]
-    Nobody(Asked),
-    /// The two have no addresses of one family.
+    NotFound(PartyRef),
+    /// The client and the server have no address family in common.
     #[error("{0} and {1} have no address family in common")]
-    NoFamily(Asked, Asked),
+    NoCommonFamily(PartyRef, PartyRef),
 }
 
-/// What files say of nodes.
+/// Node information collected from the manifests.
 #[derive(Default)]
 struct Nodes<'a> {
     labels: BTreeMap<&'a str, &'a Labels>,
     addresses: BTreeMap<&'a str, Vec<IpAddr>>,
-    /// Each is a host endpoint without an object that says so.
-    are_endpoints: bool,
+    /// True if every node gets an automatic host endpoint, without a HostEndpoint object.
+    has_auto_host_endpoints: bool,
 }
 
 impl Site {
-    /// Reads objects. What a cluster has by itself, such as the tier `default`, need not be among them.
+    /// Builds the model from parsed objects. Built-in objects, such as the tier `default`, need not be included.
     pub fn new(objects: &[Object]) -> Site {
         let mut site = Site {
             book: Rulebook::default(),
@@ -70,28 +71,28 @@ impl Site {
         for object in objects {
             match object {
                 Object::Pod(pod) => drop(pods.insert(pod.metadata.full_name(), pod)),
-                Object::Node(node) => nodes.learn_labels(node.metadata.name.as_str(), &node.metadata.labels),
-                Object::Policy(policy) => nodes.learn(policy),
+                Object::Node(node) => nodes.add_node(node.metadata.name.as_str(), &node.metadata.labels),
+                Object::Policy(policy) => nodes.add_policy_object(policy),
                 _ => {}
             }
-            site.learn(object);
+            site.add_object(object);
         }
         let mut numbers = 1..;
         for (name, pod) in pods {
-            site.add_pod(name, pod, addresses(numbers.next()));
+            site.add_pod(name, pod, synthetic_addresses(numbers.next()));
         }
         for (name, own) in &mut nodes.addresses {
             if own.is_empty() {
-                own.extend(addresses(numbers.next()));
+                own.extend(synthetic_addresses(numbers.next()));
             }
             let (name, node) = (format!("node:{name}"), Some((*name).to_owned()));
             site.parties.push(Party { name, addresses: own.clone(), node });
         }
         let own: Vec<IpAddr> = nodes.addresses.values().flatten().copied().collect();
-        site.book.set_pools(&pools(), &own);
+        site.book.set_pools(&synthetic_pools(), &own);
         site.add_hosts(objects, &nodes);
-        let judging = site.judging_hosts(objects);
-        site.book.set_judging_hosts(judging);
+        let by_address = site.host_endpoints_by_address(objects);
+        site.book.set_judging_hosts(by_address);
         site.book.settle();
         let sample = |address: IpAddr| {
             let (name, addresses) = (address.to_string(), vec![address]);
@@ -102,31 +103,33 @@ impl Site {
         site
     }
 
-    /// Has rules asked about everybody. Where pods run is not known, so that each of them is asked about every node.
+    /// Runs an analysis over all parties. Manifests do not say on which node a pod runs, so traffic between a pod and
+    /// any node is evaluated at both ends.
     pub fn survey<R>(&self, with: impl FnOnce(&Survey<'_, String>) -> R) -> R {
         let asked = |client: IpAddr, _: IpAddr| AskedEnds::Both(client);
         with(&Survey { book: &self.book, parties: &self.parties, asked: &asked })
     }
 
-    /// Whether a selector is about host endpoints, as far as labels tell: they have all that it names.
+    /// Guesses whether a selector is meant for host endpoints: true if every label key that it uses occurs on a host
+    /// endpoint.
     pub fn is_about_hosts(&self, selector: &Selector) -> bool {
         let labels = selector.labels();
         !labels.is_empty() && labels.into_iter().all(|label| self.host_labels.contains(label))
     }
 
-    /// What becomes of a connection, and why.
+    /// Returns the verdict for a connection and the rules that led to it.
     ///
     /// # Errors
-    /// When one of its ends is not known.
+    /// Fails if the client or the server is unknown, or if they have no address family in common.
     pub fn explain(&self, asked: &Explain) -> Result<Explanation, UnknownParty> {
         let (sources, targets) = (self.addresses(&asked.source)?, self.addresses(&asked.destination)?);
-        let is_asked = |family: &Family| asked.family.is_none_or(|only| only == *family);
+        let is_wanted = |family: &Family| asked.family.is_none_or(|only| only == *family);
         let pair = |family: Family| {
             let of = |all: &[IpAddr]| all.iter().copied().find(|address| Family::of(*address) == family);
             of(&sources).zip(of(&targets))
         };
-        let none = || UnknownParty::NoFamily(asked.source.clone(), asked.destination.clone());
-        let (client, server) = Family::ALL.into_iter().filter(is_asked).find_map(pair).ok_or_else(none)?;
+        let none = || UnknownParty::NoCommonFamily(asked.source.clone(), asked.destination.clone());
+        let (client, server) = Family::ALL.into_iter().filter(is_wanted).find_map(pair).ok_or_else(none)?;
         let flow = Flow::asked(asked, client, server);
         let Some(request) = &asked.http else { return Ok(self.book.explain(&flow)) };
         let engine = self.book.engine();
@@ -135,20 +138,20 @@ impl Site {
         Ok(self.book.explain_call(&flow, &Certificate::None, &call))
     }
 
-    /// What a rule is called, and where it was written.
+    /// Returns a rule's name and the file location of its policy.
     pub fn rule_name(&self, policy: &PolicyId, index: Option<usize>) -> RuleName {
         let (kind, api_version) = match policy.kind {
             Kind::NetworkPolicy => ("NetworkPolicy", None),
             Kind::Object(kind) => (kind.kind(), Some(kind.api_version().to_owned())),
-            Kind::Waypoint => ("Gateway", Some(GATEWAYS.to_owned())),
+            Kind::Waypoint => ("Gateway", Some(GATEWAY_API_VERSION.to_owned())),
         };
         let (namespace, name) = (policy.namespace.clone(), policy.name.clone());
         let source = self.sources.get(policy).map(Place::from);
         RuleName { kind: kind.into(), api_version, namespace, name, index, source }
     }
 
-    /// Has the rules know an object, unless it is an endpoint.
-    fn learn(&mut self, object: &Object) {
+    /// Adds a policy object, namespace or service account to the rulebook. Endpoints are created separately.
+    fn add_object(&mut self, object: &Object) {
         let id = match object {
             Object::NetworkPolicy(policy) => {
                 let ObjectMeta { namespace, name, .. } = policy.metadata.clone();
@@ -205,7 +208,7 @@ impl Site {
                 self.add_host(&host.metadata.name, &host.spec, &host.metadata.labels, nodes);
             }
         }
-        for (node, labels) in nodes.labels.iter().filter(|_| nodes.are_endpoints) {
+        for (node, labels) in nodes.labels.iter().filter(|_| nodes.has_auto_host_endpoints) {
             let name = format!("{node}-auto-hep");
             let names = [*node, DEFAULT_ALLOW, name.as_str()].map(str::parse::<Name>);
             if let ([Ok(node), Ok(profile), Ok(name)], false) = (names, written.contains(name.as_str())) {
@@ -225,12 +228,14 @@ impl Site {
         let node = nodes.addresses.get(spec.node.as_str()).map(Vec::as_slice).unwrap_or_default();
         let endpoint = Endpoint { name: name.clone(), ..host_endpoint(spec, labels, node, false) };
         self.host_labels.extend(labels.keys().map(|label| label.as_str().to_owned()));
-        // No pod has a name with a colon.
+        // This key cannot collide with a pod's, because pod names contain no colon.
         self.book.set_endpoint(&format!("host:{name}"), Some(endpoint));
     }
 
-    /// Host endpoints of single links go before those of all links. Which link has an address is not known.
-    fn judging_hosts(&self, objects: &[Object]) -> BTreeMap<IpAddr, Option<String>> {
+    /// Maps addresses to the host endpoint whose policies apply there. A host endpoint for one interface takes
+    /// precedence over one for all interfaces (`*`). Manifests do not say which interface has an address, so the
+    /// endpoint's own address list is used.
+    fn host_endpoints_by_address(&self, objects: &[Object]) -> BTreeMap<IpAddr, Option<String>> {
         let single = |object: &Object| match object {
             Object::Policy(PolicyObject::HostEndpoint(host)) => {
                 let is_single = host.spec.interface_name != Some(HostInterface::Every);
@@ -238,34 +243,34 @@ impl Site {
             }
             _ => None,
         };
-        let mut judging = BTreeMap::new();
+        let mut by_address = BTreeMap::new();
         for key in objects.iter().filter_map(single).collect::<BTreeSet<String>>() {
             let host = self.book.engine().endpoint(&key).into_iter();
             for address in host.flat_map(|host| &host.addresses) {
-                judging.entry(*address).or_insert_with(|| Some(key.clone()));
+                by_address.entry(*address).or_insert_with(|| Some(key.clone()));
             }
         }
-        judging
+        by_address
     }
 
-    fn addresses(&self, asked: &Asked) -> Result<Vec<IpAddr>, UnknownParty> {
+    fn addresses(&self, asked: &PartyRef) -> Result<Vec<IpAddr>, UnknownParty> {
         let name = match asked {
-            Asked::Address(address) => return Ok(vec![*address]),
-            Asked::Node(node) => format!("node:{node}"),
-            Asked::Pod(pod) => pod.to_string(),
+            PartyRef::Address(address) => return Ok(vec![*address]),
+            PartyRef::Node(node) => format!("node:{node}"),
+            PartyRef::Pod(pod) => pod.to_string(),
         };
         let party = self.parties.iter().find(|party| party.name == name);
-        party.map(|party| party.addresses.clone()).ok_or_else(|| UnknownParty::Nobody(asked.clone()))
+        party.map(|party| party.addresses.clone()).ok_or_else(|| UnknownParty::NotFound(asked.clone()))
     }
 }
 
 impl<'a> Nodes<'a> {
-    fn learn_labels(&mut self, node: &'a str, labels: &'a Labels) {
+    fn add_node(&mut self, node: &'a str, labels: &'a Labels) {
         self.labels.insert(node, labels);
         self.addresses.entry(node).or_default();
     }
 
-    fn learn(&mut self, object: &'a PolicyObject) {
+    fn add_policy_object(&mut self, object: &'a PolicyObject) {
         match object {
             PolicyObject::HostEndpoint(host) => {
                 let own = self.addresses.entry(host.spec.node.as_str()).or_default();
@@ -274,39 +279,40 @@ impl<'a> Nodes<'a> {
                 own.dedup();
             }
             PolicyObject::KubeControllersConfiguration(configuration) => {
-                self.are_endpoints |= configuration.spec.creates_host_endpoints;
+                self.has_auto_host_endpoints |= configuration.spec.creates_host_endpoints;
             }
             _ => {}
         }
     }
 }
 
-/// Whether rules may ask about calls: a ClusterNetwork says so, or else there are some that do.
+/// Returns true if rules may match HTTP requests. A ClusterNetwork object decides this. Without one, the service mesh
+/// is assumed to be enabled if any policy needs it.
 fn has_service_mesh(objects: &[Object]) -> bool {
     let mut networks = objects.iter().filter_map(|object| match object {
         Object::ClusterNetwork(network) => Some(network.spec.service_mesh == Some(true)),
         _ => None,
     });
-    let asks = |object: &Object| match object {
+    let needs_mesh = |object: &Object| match object {
         Object::Policy(PolicyObject::AuthorizationPolicy(_)) => true,
-        Object::Policy(object) => asks_requests(object),
+        Object::Policy(object) => has_http_rules(object),
         _ => false,
     };
     match networks.next() {
         Some(first) => first || networks.any(|is_on| is_on),
-        None => objects.iter().any(asks),
+        None => objects.iter().any(needs_mesh),
     }
 }
 
-/// The ranges of all such addresses.
-fn pools() -> Vec<Cidr> {
-    let first = addresses(Some(0)).into_iter();
+/// Returns the ranges that contain all synthetic addresses.
+fn synthetic_pools() -> Vec<Cidr> {
+    let first = synthetic_addresses(Some(0)).into_iter();
     first.zip([4, 64]).filter_map(|(first, length)| Cidr::containing(first, length)).collect()
 }
 
-/// One address of each family.
-fn addresses(number: Option<u32>) -> Vec<IpAddr> {
-    let (ipv4, ipv6) = FIRST;
+/// Returns the synthetic IPv4 and IPv6 addresses with this index.
+fn synthetic_addresses(number: Option<u32>) -> Vec<IpAddr> {
+    let (ipv4, ipv6) = SYNTHETIC_BASES;
     let of = |number: u32| -> [IpAddr; 2] {
         [Ipv4Addr::from(ipv4.saturating_add(number)).into(), Ipv6Addr::from(ipv6 + u128::from(number)).into()]
     };

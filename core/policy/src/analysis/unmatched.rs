@@ -1,20 +1,20 @@
-//! Selectors that match nothing, and denials of group addresses, which stop nothing between pods.
-//! This part of the lint is quick enough to run whenever policies are applied.
+//! Lint checks that are fast enough to run whenever policies are applied. They find selectors that match nothing, and
+//! rules that deny multicast or broadcast addresses, which have no effect between pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_model::{Cidr, Direction, Stage};
 
-use super::lint::{selectors, selects_nobody, unmatched_rule};
+use super::lint::{selectors, selects_no_endpoint, unmatched_rule};
 use super::{Finding, Survey};
 use crate::authorization::is_implied;
 use crate::engine::Key;
 use crate::form::{Action, Policy, PolicyId, Remote, Rule};
 use crate::occupant::Occupant;
 
-/// Returns the selectors that match nothing, in the policies that are wanted. Where there is no pod at all, none is returned:
-/// the policies have come first.
+/// Reports selectors that match nothing, in the policies for which `is_wanted` returns true. Reports nothing if there
+/// are no pods at all, because then the policies were probably applied before the workloads.
 pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bool) -> Vec<Finding> {
     let engine = of.book.engine();
     let addresses: BTreeSet<IpAddr> = of.parties.iter().flat_map(|party| &party.addresses).copied().collect();
@@ -25,8 +25,9 @@ pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bo
     let mut selecting: BTreeSet<&PolicyId> = BTreeSet::new();
     for (slot, _) in endpoints() {
         for direction in Direction::ALL {
-            let about = Stage::ALL.into_iter().flat_map(|stage| engine.policies_of(slot, direction, stage));
-            selecting.extend(about.map(|policy| &policy.id));
+            let policies =
+                Stage::ALL.into_iter().flat_map(|stage| engine.policies_of(slot, direction, stage));
+            selecting.extend(policies.map(|policy| &policy.id));
         }
     }
     let occupants: Vec<Occupant<'_>> =
@@ -36,26 +37,30 @@ pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bo
         !*matches.entry(remote.clone()).or_insert_with(|| occupants.iter().any(|one| one.is(remote)))
     };
     let mut findings: BTreeSet<Finding> =
-        group_denials(of).into_iter().filter(|it| is_wanted(&it.policy)).collect();
+        multicast_denials(of).into_iter().filter(|it| is_wanted(&it.policy)).collect();
     for policy in of.book.written().filter(|policy| is_wanted(&policy.id)) {
         if !selecting.contains(&policy.id) {
-            findings.insert(selects_nobody(policy));
+            findings.insert(selects_no_endpoint(policy));
             continue;
         }
         for direction in Direction::ALL {
             let rules = policy.rules(direction).unwrap_or_default().iter();
             for rule in rules.filter(|rule| !is_implied(policy, rule)) {
-                let idle = selectors(rule).into_iter().filter(&mut is_unmatched).filter_map(|it| it.selector);
-                findings
-                    .extend(idle.map(|selector| unmatched_rule(policy, direction, rule.number, selector)));
+                let unmatched_selectors =
+                    selectors(rule).into_iter().filter(&mut is_unmatched).filter_map(|it| it.selector);
+                findings.extend(
+                    unmatched_selectors
+                        .map(|selector| unmatched_rule(policy, direction, rule.number, selector)),
+                );
             }
         }
     }
     findings.into_iter().collect()
 }
 
-/// Returns the egress rules of pods that deny a multicast or broadcast address. Such a packet is evaluated by its receivers' addresses.
-pub(super) fn group_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
+/// Reports egress rules of pods that deny a multicast or broadcast address. Such rules do not stop delivery to pods,
+/// because the packet is evaluated against each receiver's own address.
+pub(super) fn multicast_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     let is_group = |net: &Cidr| net.first().is_multicast() || net.first() == Ipv4Addr::BROADCAST;
     let denies_group = |rule: &&Rule| {
         let mut nets = rule.remotes.iter().flatten().flat_map(|remote| remote.nets.iter().flatten());

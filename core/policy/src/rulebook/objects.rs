@@ -1,4 +1,4 @@
-//! What is read from single objects.
+//! Helpers that read endpoints, network sets, tiers and Service references from individual policy objects.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,8 +14,8 @@ use crate::network_sets::NetworkSet;
 use crate::ranges::AddressRanges;
 use crate::{authorization, calico, cluster_policy};
 
-/// A host endpoint as policies see it: its addresses are those that it names, or else those of its node. It has the node's
-/// name until it gets that of its object.
+/// Converts a HostEndpoint spec to an [`Endpoint`]. Its addresses are the spec's `expectedIPs`, or the node's addresses
+/// if that list is empty. The endpoint is named after the node; callers replace that with the object's name.
 pub fn host_endpoint(
     object: &HostEndpointSpec,
     labels: &Labels,
@@ -44,8 +44,8 @@ pub fn host_endpoint(
     }
 }
 
-/// The policy in force whose place a staged one takes.
-pub(super) fn in_force(staged: &PolicyId) -> PolicyId {
+/// Returns the ID of the enforced policy that a staged policy would replace.
+pub(super) fn enforced_id(staged: &PolicyId) -> PolicyId {
     let kind = match staged.kind {
         Kind::Object(PolicyObjectKind::StagedNetworkPolicy) => {
             Kind::Object(PolicyObjectKind::CalicoNetworkPolicy)
@@ -78,13 +78,13 @@ pub(super) fn network_set(object: &PolicyObject) -> Option<NetworkSet> {
     })
 }
 
-/// The name of a policy's tier; None if the object is no policy.
+/// Returns the name of a policy's tier, or None if the object is not a policy that belongs to a tier.
 pub(super) fn tier_of(object: &PolicyObject) -> Option<&str> {
     Some(match object {
-        PolicyObject::CalicoNetworkPolicy(policy) => called(policy.spec.tier.as_ref()),
-        PolicyObject::StagedNetworkPolicy(policy) => called(policy.spec.tier.as_ref()),
-        PolicyObject::GlobalNetworkPolicy(policy) => called(policy.spec.tier.as_ref()),
-        PolicyObject::StagedGlobalNetworkPolicy(policy) => called(policy.spec.tier.as_ref()),
+        PolicyObject::CalicoNetworkPolicy(policy) => tier_or_default(policy.spec.tier.as_ref()),
+        PolicyObject::StagedNetworkPolicy(policy) => tier_or_default(policy.spec.tier.as_ref()),
+        PolicyObject::GlobalNetworkPolicy(policy) => tier_or_default(policy.spec.tier.as_ref()),
+        PolicyObject::StagedGlobalNetworkPolicy(policy) => tier_or_default(policy.spec.tier.as_ref()),
         PolicyObject::StagedKubernetesNetworkPolicy(_) => Tier::DEFAULT,
         PolicyObject::ClusterNetworkPolicy(policy) => cluster_policy::tier_of(&policy.spec),
         PolicyObject::AuthorizationPolicy(policy) => authorization::tier_of(&policy.spec)?,
@@ -92,11 +92,11 @@ pub(super) fn tier_of(object: &PolicyObject) -> Option<&str> {
     })
 }
 
-fn called(tier: Option<&Name>) -> &str {
+fn tier_or_default(tier: Option<&Name>) -> &str {
     tier.map_or(Tier::DEFAULT, Name::as_str)
 }
 
-/// The Services that an object names.
+/// Returns the Services that an object refers to.
 pub(super) fn services_of(object: &PolicyObject) -> BTreeSet<ObjectName> {
     if let PolicyObject::AuthorizationPolicy(policy) = object {
         return authorization::services_of(&policy.spec, &policy.metadata.namespace);
@@ -105,12 +105,12 @@ pub(super) fn services_of(object: &PolicyObject) -> BTreeSet<ObjectName> {
     calico::services_of(rules, namespace)
 }
 
-/// Whether rules of Calico ask about requests.
-pub(crate) fn asks_requests(object: &PolicyObject) -> bool {
+/// Returns true if the object has a Calico rule that matches HTTP requests.
+pub(crate) fn has_http_rules(object: &PolicyObject) -> bool {
     rules_of(object).0.any(|rule| rule.http.is_some())
 }
 
-/// The rules of an object as Calico writes them, and the namespace that they are in.
+/// Returns an object's Calico rules in both directions, and its namespace.
 fn rules_of(object: &PolicyObject) -> (impl Iterator<Item = &CalicoRule>, Option<&Name>) {
     let (ingress, egress, namespace): (&[CalicoRule], &[CalicoRule], Option<&Name>) = match object {
         PolicyObject::CalicoNetworkPolicy(policy) => {

@@ -1,4 +1,4 @@
-//! What proxies of a service mesh ask: who may call whom for what.
+//! The rulebook's service mesh support: answers whether a client may send a given HTTP request to a server.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,11 +17,12 @@ use crate::labels::POOLS;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 
-/// Of more sorts of pods behind a Service nobody is asked.
-const MOST_BEHIND: usize = 64;
+/// Maximum number of policy-distinct kinds of backend that are evaluated for one Service.
+const MAX_BACKEND_CLASSES: usize = 64;
 
 impl<K: Key> Rulebook<K> {
-    /// Has AuthorizationPolicies, certificates, waypoints and proxies count, or not. It takes effect with [`Rulebook::settle`].
+    /// Enables or disables support for AuthorizationPolicies, client certificates, waypoints and proxies. The change
+    /// takes effect at the next [`Rulebook::settle`].
     pub fn set_service_mesh(&mut self, is_on: bool) {
         if self.has_service_mesh != is_on {
             self.has_service_mesh = is_on;
@@ -30,8 +31,8 @@ impl<K: Key> Rulebook<K> {
         }
     }
 
-    /// Learns the ranges that pods get addresses from, and the addresses of nodes in them. Clients outside, and nodes, may be known
-    /// by certificates only.
+    /// Sets the pod address pools, and the node addresses that lie within them. Nodes and clients outside the pools are
+    /// not identified by their address, so a certificate may identify them instead.
     pub fn set_pools(&mut self, pools: &[Cidr], nodes: &[IpAddr]) -> Changes<K> {
         let nodes = AddressRanges::of(nodes.iter().copied().map(Cidr::host));
         let pools = AddressRanges::of(pools.iter().copied()).without(&nodes);
@@ -50,19 +51,20 @@ impl<K: Key> Rulebook<K> {
         self.engine.set_network_set(&SetKey::Pools, Some(set).filter(|set| !set.addresses.is_empty()))
     }
 
-    /// Returns the rules that can still decide about calls in a connection, by what the server may receive: the kernel has judged
-    /// what the client may send.
+    /// Returns the rules that remain to be evaluated for each HTTP request on a connection. Only the server's ingress
+    /// rules are included, because the kernel has already enforced the client's egress rules.
     pub fn calls(&self, flow: &Flow, certificate: &Certificate) -> Calls {
         self.engine.calls(flow, certificate)
     }
 
-    /// Why a call in a connection may be or may not, by the policies of both sides.
+    /// Returns the verdict for an HTTP request and the rules that led to it, using the policies of both ends.
     pub fn explain_call(&self, flow: &Flow, certificate: &Certificate, call: &Call) -> Explanation {
         self.engine.explain_call(flow, certificate, call)
     }
 
-    /// Returns pods behind an address of a Service, with the port that it leads to for TCP: one for all that policies do not
-    /// distinguish. None if there is no such Service, if nobody is behind it, or if they are of more than 64 sorts.
+    /// Returns backend addresses and target ports for a Service's TCP address. Backends that the policies treat alike
+    /// are represented by a single entry. Returns None if there is no such Service, if it has no backends, or if more
+    /// than 64 entries would be needed.
     pub fn behind(&self, service: SocketAddr) -> Option<Vec<SocketAddr>> {
         let (name, target) = self.services.at(service)?;
         let mut servers: BTreeMap<(Option<Likeness>, u16), SocketAddr> = BTreeMap::new();
@@ -78,8 +80,9 @@ impl<K: Key> Rulebook<K> {
                     let at = self.engine.at(backend.address).filter(|(_, pod)| !pod.is_host());
                     let pods: Vec<(Slot, &Endpoint)> = at.collect();
                     let port = backend.port.unwrap_or(service.port());
-                    // Backends do not say which port of the Service leads to theirs.
-                    let is_target = |pod: &Endpoint| ports_of(pod, &target).contains(&port);
+                    // A backend does not record which Service port it belongs to, so compare its port with the target
+                    // port.
+                    let is_target = |pod: &Endpoint| target_ports(pod, &target).contains(&port);
                     match pods.as_slice() {
                         [] => add(None, backend.address, port),
                         pods => {
@@ -93,29 +96,29 @@ impl<K: Key> Rulebook<K> {
             None => {
                 let selector = self.services.selector(name)?;
                 for (slot, pod) in self.engine.pods_in(name.namespace.as_ref()?, &selector) {
-                    for port in ports_of(pod, &target) {
+                    for port in target_ports(pod, &target) {
                         pod.addresses.iter().for_each(|address| add(Some(slot), *address, port));
                     }
                 }
             }
         }
         let servers: Vec<SocketAddr> = servers.into_values().collect();
-        Some(servers).filter(|servers| (1..=MOST_BEHIND).contains(&servers.len()))
+        Some(servers).filter(|servers| (1..=MAX_BACKEND_CLASSES).contains(&servers.len()))
     }
 
-    /// The waypoint that a pod takes calls from.
+    /// Returns the waypoint proxy through which a pod receives requests.
     pub fn waypoint(&self, key: &K) -> Option<ObjectName> {
         self.engine.mesh_role(self.engine.endpoint(key)?).waypoint
     }
 
-    /// Returns whose calls may be judged otherwise than when this was last asked.
+    /// Returns the connections whose requests may have a different verdict since the last call, and resets that record.
     pub fn take_touched(&mut self) -> Touched {
         std::mem::take(&mut self.touched)
     }
 }
 
-/// The ports of a pod that a Service leads to.
-fn ports_of(pod: &Endpoint, target: &Ports) -> Vec<u16> {
+/// Resolves a Service's target port, which may be a name, to the pod's port numbers.
+fn target_ports(pod: &Endpoint, target: &Ports) -> Vec<u16> {
     match target {
         Ports::Range(port, _) => vec![*port],
         Ports::Named(name) => {

@@ -1,4 +1,4 @@
-//! What is said of everybody at once is what `explain` says of each connection.
+//! Tests the lint, and checks that the analysis of all connections agrees with `explain` for each single connection.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use tartan_policy::analysis::{
     AskedEnds, Change, Edge, Finding, Site, Survey, UnknownParty, differences, edges, lint, words,
 };
 
-/// Who is there in each case.
+/// Manifests of the pods, nodes and other objects that every test starts with.
 const PARTIES: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -52,7 +52,7 @@ metadata: {name: platform}
 spec: {order: 200}
 "#;
 
-/// Policies of all languages, of which each case has some.
+/// Kubernetes and Calico policies, of which each test case picks a subset.
 const POLICIES: [&str; 12] = [
     "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -138,9 +138,9 @@ spec:
 ];
 
 const PODS: [&str; 4] = ["shop/web-1", "shop/web-2", "shop/db", "ops/probe"];
-/// Somebody whom rules name, and somebody whom none does.
+/// Parties other than pods: a node, two addresses that rules mention, and one address that no rule mentions.
 const OTHERS: [&str; 4] = ["node:n1", "198.51.100.0", "2001:db8:7::", "203.0.113.1"];
-/// Ports that rules name or end at, and others.
+/// Protocols and ports to probe: ports that rules name, ports at the boundaries of ranges, and a few others.
 const PORTS: [(u8, u16); 14] = [
     (6, 1),
     (6, 22),
@@ -158,7 +158,7 @@ const PORTS: [(u8, u16); 14] = [
     (1, 3 << 8),
 ];
 
-/// A connection as it is compared: client, server, protocol and port.
+/// Client name, server name, protocol and port.
 type Connection = (String, String, u8, u16);
 
 fn site(policies: &[usize]) -> Site {
@@ -186,13 +186,13 @@ fn verdict(site: &Site, (from, to, protocol, port): &Connection, family: Family)
         http: None,
     };
     match site.explain(&asked) {
-        Ok(told) => Some(told.verdict),
-        Err(UnknownParty::NoFamily(..)) => None,
+        Ok(explanation) => Some(explanation.verdict),
+        Err(UnknownParty::NoCommonFamily(..)) => None,
         Err(error) => panic!("{error}"),
     }
 }
 
-/// Everything that is tried in a family. ICMP of both is called that of IPv4.
+/// Returns all connections to probe. Protocol 1 stands for both ICMP and ICMPv6.
 fn connections() -> impl Iterator<Item = Connection> {
     let names = || PODS.into_iter().chain(OTHERS);
     let pairs = names().flat_map(move |from| names().map(move |to| (from, to)));
@@ -205,8 +205,9 @@ fn is_between_pods((from, to, ..): &Connection) -> bool {
     PODS.contains(&from.as_str()) && PODS.contains(&to.as_str())
 }
 
-/// Whether a row is about a connection. An address stands for others like it, and so only for itself here.
-fn is_about(
+/// Returns true if a result row covers a connection. A sample address represents a range, but here it matches only
+/// itself.
+fn row_covers(
     [clients, servers]: [&[String]; 2],
     (protocol, ports): (u8, &[(u16, u16)]),
     connection: &Connection,
@@ -224,7 +225,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn differences_are_those_of_each_connection(
+    fn differences_agree_with_explain(
         before in prop::sample::subsequence((0..POLICIES.len()).collect::<Vec<_>>(), 0..=6),
         after in prop::sample::subsequence((0..POLICIES.len()).collect::<Vec<_>>(), 0..=6),
     ) {
@@ -236,10 +237,10 @@ proptest! {
                 let verdicts = [&before, &after].map(|site| verdict(site, &connection, family));
                 (family, verdicts)
             });
-            let told = |family: Family, change: &&Change| {
-                is_about([&change.from, &change.to], (change.protocol, &change.ports), &connection, family)
+            let covers_connection = |family: Family, change: &&Change| {
+                row_covers([&change.from, &change.to], (change.protocol, &change.ports), &connection, family)
             };
-            // A row is about the families in which it holds, at least one.
+            // A row does not name its address family. It must hold in at least one family.
             let expected: BTreeSet<(Verdict, Verdict)> = changes
                 .iter()
                 .filter_map(|(_, [was, will_be])| (*was).zip(*will_be))
@@ -247,10 +248,10 @@ proptest! {
                 .collect();
             let found: BTreeSet<(Verdict, Verdict)> = Family::ALL
                 .into_iter()
-                .flat_map(|family| found.changes.iter().filter(move |change| told(family, change)))
+                .flat_map(|family| found.changes.iter().filter(move |change| covers_connection(family, change)))
                 .map(|change| (change.before, change.after))
                 .collect();
-            // Those of an address that another one stands for are not named.
+            // Rows list only one sample address per range, so completeness can be checked only between pods.
             if is_between_pods(&connection) {
                 prop_assert_eq!(&found, &expected, "{:?}", &connection);
             }
@@ -259,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn edges_are_the_connections_that_are_allowed(
+    fn edges_agree_with_explain(
         policies in prop::sample::subsequence((0..POLICIES.len()).collect::<Vec<_>>(), 0..=POLICIES.len()),
     ) {
         let site = site(&policies);
@@ -268,10 +269,10 @@ proptest! {
             let is_allowed = |family| verdict(&site, &connection, family) == Some(Verdict::Allow);
             let is_drawn = |family| {
                 edges.iter().any(|Edge { from, to, protocol, ports, .. }| {
-                    is_about([from, to], (*protocol, ports), &connection, family)
+                    row_covers([from, to], (*protocol, ports), &connection, family)
                 })
             };
-            // TCP of both families is one edge if it is allowed in both.
+            // An edge covers both IPv4 and IPv6 if the connection is allowed in both.
             let (allowed, drawn) = (Family::ALL.map(is_allowed), Family::ALL.map(is_drawn));
             prop_assert_eq!(allowed.contains(&true), drawn.contains(&true), "{:?}", connection);
         }
@@ -284,7 +285,7 @@ fn findings(text: &str) -> Vec<(String, Option<usize>, &'static str)> {
 }
 
 #[test]
-fn rules_without_effect_are_found() {
+fn lint_finds_rules_without_effect() {
     let found = findings(
         "apiVersion: projectcalico.org/v3
 kind: GlobalNetworkPolicy
@@ -331,9 +332,9 @@ spec:
     assert_eq!(found, expected.map(|(name, rule, code)| (name.to_owned(), rule, code)));
 }
 
-/// No policy can keep a node from its own pods.
+/// A node can always reach its own pods. That must not split a group of equivalent pods in the graph.
 #[test]
-fn pods_of_a_node_stay_with_others_like_them() {
+fn graph_keeps_a_nodes_own_pods_in_their_group() {
     let [one, other] = ["shop/web-1", "shop/web-2"].map(str::to_owned);
     let drawn = site(&[]).survey(|survey| {
         let own = survey.parties.iter().find(|party| party.name == one).unwrap();
@@ -348,7 +349,7 @@ fn pods_of_a_node_stay_with_others_like_them() {
 }
 
 #[test]
-fn addresses_that_stand_for_others_have_words() {
+fn sample_addresses_are_named_after_their_range() {
     let policy = "apiVersion: projectcalico.org/v3
 kind: GlobalNetworkPolicy
 metadata: {name: a}
@@ -366,11 +367,11 @@ spec: {ingress: [{action: Allow, source: {nets: [10.0.0.0/8, 0.0.0.0/0], notNets
     ] {
         assert_eq!(found.get(address).map(String::as_str), Some(expected), "{address}: {found:?}");
     }
-    assert!(!found.contains_key("192.0.2.11"), "a node has it");
+    assert!(!found.contains_key("192.0.2.11"), "the address belongs to a node");
 }
 
 #[test]
-fn ends_that_files_do_not_have_are_named() {
+fn explain_rejects_unknown_parties_and_mixed_families() {
     let site = site(&[]);
     let asked = |from: &str, to: &str| Explain {
         source: from.parse().unwrap(),
@@ -383,14 +384,17 @@ fn ends_that_files_do_not_have_are_named() {
         http: None,
     };
     let error = site.explain(&asked("shop/wbe", "shop/db")).unwrap_err();
-    assert_eq!(error, UnknownParty::Nobody(Party::Pod("shop/wbe".parse().unwrap())));
-    assert!(matches!(site.explain(&asked("192.0.2.1", "2001:db8::1")), Err(UnknownParty::NoFamily(..))));
+    assert_eq!(error, UnknownParty::NotFound(Party::Pod("shop/wbe".parse().unwrap())));
+    assert!(matches!(
+        site.explain(&asked("192.0.2.1", "2001:db8::1")),
+        Err(UnknownParty::NoCommonFamily(..))
+    ));
     assert!(site.explain(&asked("ops/probe", "node:n1")).is_ok());
 }
 
-/// What is said of rules about requests, by what the files say of the mesh.
+/// Checks how the analysis reports HTTP rules, with and without a service mesh and a proxy.
 #[test]
-fn rules_about_requests_need_somebody_who_asks() {
+fn http_rules_need_a_proxy() {
     let policy = "apiVersion: projectcalico.org/v3
 kind: NetworkPolicy
 metadata: {name: api, namespace: shop}
@@ -401,10 +405,10 @@ spec: {selector: app == 'web', ingress: [{action: Allow, http: {methods: [GET], 
         let head = "---\napiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
         format!("{policy}{head}spec: {spec}\n")
     };
-    let nobody_asks = [("api".to_owned(), None, "NobodyAsks")];
-    assert_eq!(findings(policy), nobody_asks);
-    assert_eq!(findings(&network(true)), nobody_asks);
-    assert_eq!(findings(&network(false)), nobody_asks);
+    let no_proxy = [("api".to_owned(), None, "NobodyAsks")];
+    assert_eq!(findings(policy), no_proxy);
+    assert_eq!(findings(&network(true)), no_proxy);
+    assert_eq!(findings(&network(false)), no_proxy);
     let with_proxy = PARTIES.replace("labels: {app: web}", "labels: {app: web, tartan.dev/proxy: envoy}");
     let site = Site::new(&objects(&format!("{with_proxy}---\n{policy}")));
     assert!(site.survey(lint).is_empty());
@@ -426,12 +430,13 @@ spec: {selector: app == 'web', ingress: [{action: Allow, http: {methods: [GET], 
         icmp: None,
         http: Some(request.parse().unwrap()),
     };
-    let told = ["GET /api/x", "POST /api/x"].map(|request| site.explain(&asked(request)).unwrap().verdict);
-    assert_eq!(told, [Verdict::Allow, Verdict::Deny]);
+    let verdicts =
+        ["GET /api/x", "POST /api/x"].map(|request| site.explain(&asked(request)).unwrap().verdict);
+    assert_eq!(verdicts, [Verdict::Allow, Verdict::Deny]);
 }
 
 #[test]
-fn a_policy_without_rules_for_answers_is_found() {
+fn lint_finds_untracked_policy_without_reply_rules() {
     let codes = |egress: &str| {
         let found = findings(&format!(
             "apiVersion: projectcalico.org/v3
@@ -452,7 +457,7 @@ spec:
 }
 
 #[test]
-fn a_policy_that_shuts_the_port_of_the_mesh_is_found() {
+fn lint_finds_blocked_hbone_port() {
     let ambient = PARTIES.replace("{team: blue}", "{team: blue, istio.io/dataplane-mode: ambient}");
     let codes = |ports: &str| {
         let policy = format!(
@@ -470,7 +475,7 @@ spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{{ports: [{ports}]
 }
 
 #[test]
-fn a_policy_that_shuts_a_waypoint_out_is_found() {
+fn lint_finds_blocked_waypoint() {
     let behind = "{team: blue, istio.io/dataplane-mode: ambient, istio.io/use-waypoint: gate}";
     let parties = PARTIES.replace("{team: blue}", behind);
     let codes = |service_mesh: bool, rule: &str| {

@@ -1,4 +1,4 @@
-//! What the engine comes to is what the reference evaluator says, however it was come by.
+//! Checks that the engine's compiled tables agree with the reference evaluator, regardless of the order of updates.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,15 +18,19 @@ use tartan_oracle::reference::{Cluster, Flow, verdict};
 use tartan_policy::explain;
 use tartan_policy::form::Endpoint;
 
-use crate::stories;
-use crate::tables::{Book, Change, Tables, Who, asked, changes_of, learn, whole, without_early_stages};
+use crate::case_runner;
+use crate::tables::{
+    Book, EndpointKey, Tables, Update, apply_update, engine_flow, load_cluster, updates_for,
+    without_early_stages,
+};
 
-/// How many clusters each law is tried on: more of them with `TARTAN_POLICY_CASES=100000`, which is 10 million pairs.
+/// Returns the number of random clusters per property. Set `TARTAN_POLICY_CASES=100000` for a longer run, which checks
+/// 10 million pairs of cluster and flow.
 fn cases() -> u32 {
     std::env::var("TARTAN_POLICY_CASES").map_or(1000, |cases| cases.parse().unwrap())
 }
 
-/// A cluster of all languages.
+/// Generates a cluster without `preDNAT` and `doNotTrack` policies, which the reference evaluator does not model.
 fn cluster() -> impl Strategy<Value = Cluster> {
     generate::cluster().prop_map(without_early_stages)
 }
@@ -34,44 +38,43 @@ fn cluster() -> impl Strategy<Value = Cluster> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
 
-    /// What no policy can forbid is not asked about here: other rules of the kernel let it pass.
+    /// Flows that are exempt from policy are skipped, because separate kernel rules accept them.
     #[test]
-    fn tables_and_explanations_say_what_the_reference_says(
+    fn tables_and_explanations_agree_with_the_reference(
         cluster in cluster(), flows in prop::collection::vec(flow(), 100),
     ) {
-        let book = whole(&cluster, None);
+        let book = load_cluster(&cluster, None);
         let tables = Tables::of(&book);
         for flow in flows.iter().filter(|flow| cluster.exemption(flow).is_none()) {
             let expected = verdict(&cluster, flow);
-            let explanation = book.explain(&asked(flow));
+            let explanation = book.explain(&engine_flow(flow));
             prop_assert_eq!(explanation.verdict, expected, "{:?} {:?}", flow, explanation);
             prop_assert_eq!(tables.allows(flow), expected == Verdict::Allow, "{:?} {:?}", flow, explanation);
         }
     }
 
-    /// A few of them can be asked for all.
+    /// The analysis relies on this property when it evaluates one sample address for a whole class.
     #[test]
-    fn no_rule_tells_apart_what_has_equal_traits(
+    fn indistinguishable_addresses_get_equal_verdicts(
         cluster in cluster(), flows in prop::collection::vec(flow(), 100),
     ) {
-        let book = whole(&cluster, None);
+        let book = load_cluster(&cluster, None);
         let mut alike: BTreeMap<_, Verdict> = BTreeMap::new();
         let traffic = book.traffic();
         for flow in flows.iter().filter(|flow| flow.from != flow.to) {
-            let is_it = |(protocol, first, last): &(u8, u16, u16)| {
+            let contains_flow = |(protocol, first, last): &(u8, u16, u16)| {
                 *protocol == flow.protocol && (*first..=*last).contains(&flow.port)
             };
-            // A port that no entry has is one that no rule names.
-            let class = traffic.iter().position(is_it);
+            // All ports that no rule names share the class None.
+            let class = traffic.iter().position(contains_flow);
             let ends = [flow.from, flow.to].map(|address| book.traits(address));
-            let verdict = book.explain(&asked(flow)).verdict;
+            let verdict = book.explain(&engine_flow(flow)).verdict;
             let first = *alike.entry((ends, flow.protocol, class, flow.client_port)).or_insert(verdict);
             prop_assert_eq!(verdict, first, "{:?}", flow);
         }
     }
 }
 
-/// Of two nodes.
 fn node(name: &str) -> NodeName {
     name.parse().unwrap()
 }
@@ -79,21 +82,22 @@ fn node(name: &str) -> NodeName {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
 
-    /// A node judges both sides of what its own pods send to others, and of all else its own side.
+    /// A node evaluates both ends of a connection from a local pod to another pod. For any other connection it
+    /// evaluates only the local end.
     #[test]
-    fn a_node_says_what_all_rules_say_of_its_own_endpoints(
+    fn node_enforces_all_rules_for_its_local_endpoints(
         cluster in cluster(), flows in prop::collection::vec(flow(), 30),
     ) {
         let node = node("n1");
-        let (all, here) = (whole(&cluster, None), whole(&cluster, Some(&node)));
+        let (all, here) = (load_cluster(&cluster, None), load_cluster(&cluster, Some(&node)));
         let tables = Tables::of(&here);
         let known = here.engine().everything().endpoints;
         let has = |address: IpAddr, wanted: fn(&Endpoint) -> bool| {
-            let known = known.iter().filter_map(|who| here.engine().endpoint(who));
+            let known = known.iter().filter_map(|endpoint_key| here.engine().endpoint(endpoint_key));
             known.filter(|one| one.addresses.contains(&address)).any(wanted)
         };
         for flow in flows.iter().filter(|flow| cluster.exemption(flow).is_none()) {
-            let denies = |direction| all.explain_side(&asked(flow), direction).verdict == Verdict::Deny;
+            let denies = |direction| all.explain_side(&engine_flow(flow), direction).verdict == Verdict::Deny;
             let is_here = |address| has(address, |one| one.local);
             let is_between_pods =
                 has(flow.from, |one| one.local && !one.is_host()) && has(flow.to, |one| !one.is_host());
@@ -104,17 +108,18 @@ proptest! {
     }
 }
 
-/// A cluster, and things that come and go, which at the end are all there. One in two has a service mesh, which may come and go, too.
-fn history() -> impl Strategy<Value = (Cluster, Vec<Change>)> {
-    // The stages of host endpoints are among them.
-    let cluster = prop_oneof![generate::cluster(), generate::cluster_with_calls()];
+/// Generates a cluster and a sequence of updates: random additions and removals, followed by all of the cluster's
+/// objects in random order. Half of the clusters have a service mesh, which the updates also switch on and off.
+fn history() -> impl Strategy<Value = (Cluster, Vec<Update>)> {
+    // These clusters include `doNotTrack` policies, because no reference verdict is needed here.
+    let cluster = prop_oneof![generate::cluster(), generate::cluster_with_mesh()];
     cluster.prop_flat_map(|cluster| {
-        let all = changes_of(&cluster);
+        let all = updates_for(&cluster);
         let before = prop::collection::vec(prop::sample::select(all.clone()), 0..20);
-        let before = (before, any::<u32>()).prop_map(move |(before, goes)| {
+        let before = (before, any::<u32>()).prop_map(move |(before, removals)| {
             let turned = before.into_iter().enumerate();
             turned
-                .map(|(at, change)| if goes >> (at % 32) & 1 == 1 { change.gone() } else { change })
+                .map(|(at, change)| if removals >> (at % 32) & 1 == 1 { change.removal() } else { change })
                 .collect::<Vec<_>>()
         });
         (Just(cluster), before, Just(all).prop_shuffle())
@@ -122,9 +127,15 @@ fn history() -> impl Strategy<Value = (Cluster, Vec<Change>)> {
     })
 }
 
-fn take(tables: &mut Tables, book: &mut Book, node: Option<&NodeName>, cluster: &Cluster, change: &Change) {
-    for changes in learn(book, node, cluster, change) {
-        tables.take(book, &changes);
+fn update_tables(
+    tables: &mut Tables,
+    book: &mut Book,
+    node: Option<&NodeName>,
+    cluster: &Cluster,
+    change: &Update,
+) {
+    for changes in apply_update(book, node, cluster, change) {
+        tables.apply_changes(book, &changes);
     }
 }
 
@@ -132,40 +143,40 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
 
     #[test]
-    fn what_it_comes_to_does_not_depend_on_how_it_was_learned((cluster, history) in history()) {
+    fn compiled_state_does_not_depend_on_update_order((cluster, history) in history()) {
         let one = node("n1");
         for node in [None, Some(&one)] {
             let (mut book, mut tables) = (Book::default(), Tables::default());
             for change in &history {
-                take(&mut tables, &mut book, node, &cluster, change);
+                update_tables(&mut tables, &mut book, node, &cluster, change);
             }
             prop_assert_eq!(&tables, &Tables::of(&book));
-            prop_assert_eq!(&tables, &Tables::of(&whole(&cluster, node)));
+            prop_assert_eq!(&tables, &Tables::of(&load_cluster(&cluster, node)));
         }
     }
 
     #[test]
-    fn everything_can_be_unlearned((cluster, history) in history()) {
+    fn removing_all_objects_empties_the_tables((cluster, history) in history()) {
         let mut book = Book::default();
         let node = node("n1");
         for change in &history {
-            learn(&mut book, Some(&node), &cluster, change);
+            apply_update(&mut book, Some(&node), &cluster, change);
         }
         let mut tables = Tables::of(&book);
-        for change in changes_of(&cluster) {
-            take(&mut tables, &mut book, Some(&node), &cluster, &change.gone());
+        for change in updates_for(&cluster) {
+            update_tables(&mut tables, &mut book, Some(&node), &cluster, &change.removal());
         }
         prop_assert_eq!(tables, Tables::default());
     }
 }
 
 #[test]
-fn every_case_ends_as_it_says() {
-    let wrong = stories::tell_all();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+fn engine_passes_all_cases() {
+    let failures = case_runner::run_all();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// A NetworkPolicy about all pods of a namespace that receive something.
+/// Returns the ingress NetworkPolicy `x/p` with this selector and these rules.
 fn policy(pod_selector: LabelSelector, ingress: Vec<IngressRule>) -> (PolicyName, Arc<NetworkPolicy>) {
     let name = PolicyName { namespace: "x".parse().unwrap(), name: "p".parse().unwrap() };
     let metadata = ObjectMeta {
@@ -199,9 +210,9 @@ fn tcp(from: &str, to: &str, port: u16) -> Flow {
     Flow { from: from.parse().unwrap(), to: to.parse().unwrap(), protocol: 6, port, client_port }
 }
 
-/// One policy of rules that nest their ports and have remotes of their own stands for the square of what it says.
+/// Rules with nested port ranges and distinct peers compile to a size that is quadratic in the number of rules.
 #[test]
-fn what_stands_for_too_much_denies_everything() {
+fn exceeding_the_size_limit_denies_everything() {
     let rule = |number: u16| {
         let nets = (0..64_u8).map(|at| format!("10.{}.{at}.0/24", number % 250).parse().unwrap());
         let from = nets.map(|cidr| Peer::Block(IpBlock { cidr, except: Vec::new() }));
@@ -211,12 +222,12 @@ fn what_stands_for_too_much_denies_everything() {
     };
     for (rules, too_much) in [(40, false), (1000, true)] {
         let mut book = Book::default();
-        let who = Who::Pod(0);
-        book.set_endpoint(&who, Some(pod("server", "10.1.1.1", true)));
+        let endpoint_key = EndpointKey::Pod(0);
+        book.set_endpoint(&endpoint_key, Some(pod("server", "10.1.1.1", true)));
         let (name, policy) = policy(LabelSelector::default(), (0..rules).map(rule).collect());
         book.put_network_policy(&name, Some(policy));
         book.settle();
-        let [ingress, _] = book.engine().identities_of(&who);
+        let [ingress, _] = book.engine().identities_of(&endpoint_key);
         let identity = book.engine().identity(ingress.unwrap()).unwrap();
         assert_eq!(identity.too_much, too_much, "{rules}");
         let allowed = Tables::of(&book).allows(&tcp("10.3.1.1", "10.1.1.1", 1000));
@@ -224,9 +235,10 @@ fn what_stands_for_too_much_denies_everything() {
     }
 }
 
-/// Who has an address is not certain if two say so: it is allowed what both are, whoever came first.
+/// If two pods claim one address, its owner is uncertain. Traffic is allowed only if both pods would be allowed,
+/// regardless of which came first.
 #[test]
-fn two_at_one_address_are_allowed_what_both_are() {
+fn shared_address_is_allowed_only_if_both_pods_are() {
     let selector = |app: &str| {
         let labels = [("app".to_owned(), app.to_owned())].into();
         LabelSelector { match_labels: selectable(&labels), match_expressions: Vec::new() }
@@ -246,12 +258,12 @@ fn two_at_one_address_are_allowed_what_both_are() {
     ];
     book.put_network_policy(&name, Some(policy));
     let changes = book.settle();
-    tables.take(&book, &changes);
+    tables.apply_changes(&book, &changes);
     for (key, endpoint, allowed) in steps {
-        let changes = book.set_endpoint(&Who::Pod(key), endpoint);
-        tables.take(&book, &changes);
+        let changes = book.set_endpoint(&EndpointKey::Pod(key), endpoint);
+        tables.apply_changes(&book, &changes);
         assert_eq!(tables.allows(&flow), allowed, "{key}");
-        assert_eq!(book.explain(&asked(&flow)).verdict == Verdict::Allow, allowed, "{key}");
+        assert_eq!(book.explain(&engine_flow(&flow)).verdict == Verdict::Allow, allowed, "{key}");
         assert_eq!(tables, Tables::of(&book));
     }
 }

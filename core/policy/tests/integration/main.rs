@@ -1,4 +1,5 @@
-//! The policy engine, held against the reference evaluator, and that against the documentation.
+//! Checks the policy engine against the reference evaluator, and the reference evaluator against the upstream
+//! documentation.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,14 +10,14 @@
 
 mod analysis;
 mod calls;
+mod case_runner;
 mod engine;
-mod laws;
 mod paths;
 mod reference;
 mod reference_calls;
-mod reference_laws;
+mod reference_properties;
 mod rulebook;
 mod scale;
+mod selectors;
 mod service_mesh;
-mod stories;
 mod tables;

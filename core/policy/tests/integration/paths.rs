@@ -1,20 +1,20 @@
-//! Paths that are written to get past a rule, and those that only look so.
+//! Tests path matching against paths crafted to bypass a rule, and against harmless paths that look similar.
 
 use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
 use tartan_policy::call::{Call, HttpCall, fits};
 use tartan_policy::form::Action;
 
-/// Whether a request fits a rule for everything below `/api` and for `/login`.
-fn is_meant(path: &str, action: Action) -> bool {
+/// Returns true if a request for `path` matches a rule with the prefix `/api` and the exact path `/login`.
+fn matches_rule(path: &str, action: Action) -> bool {
     let any_of = vec![Pattern::Prefix("/api".into()), Pattern::Exact("/login".into())];
-    let asked = CallMatch { paths: TextMatch { any_of, none_of: Vec::new() }, ..CallMatch::default() };
+    let condition = CallMatch { paths: TextMatch { any_of, none_of: Vec::new() }, ..CallMatch::default() };
     let request = HttpRequest { method: "GET".into(), path: path.into(), host: String::new() };
-    fits(&asked, &Call { http: Some(HttpCall::from(&request)), by_istio: false }, action)
+    fits(&condition, &Call { http: Some(HttpCall::from(&request)), by_istio: false }, action)
 }
 
 #[test]
-fn a_path_is_what_a_server_makes_of_it() {
-    let meant = [
+fn paths_are_normalized_before_matching() {
+    let equivalent = [
         "/api",
         "/api/",
         "/api/x",
@@ -32,18 +32,18 @@ fn a_path_is_what_a_server_makes_of_it() {
         "/login",
         "/login/",
     ];
-    for path in meant {
-        assert!(is_meant(path, Action::Allow) && is_meant(path, Action::Deny), "{path}");
+    for path in equivalent {
+        assert!(matches_rule(path, Action::Allow) && matches_rule(path, Action::Deny), "{path}");
     }
 }
 
 #[test]
-fn nothing_else_is_opened_by_a_trick() {
+fn crafted_paths_do_not_bypass_rules() {
     let others = ["/", "/apix", "/public/api", "/API", "/login/x", "/admin?/api", "/admin#/api", "/x;/api"];
     for path in others {
-        assert!(!is_meant(path, Action::Allow) && !is_meant(path, Action::Deny), "{path}");
+        assert!(!matches_rule(path, Action::Allow) && !matches_rule(path, Action::Deny), "{path}");
     }
-    let tricks = [
+    let ambiguous = [
         "/api/../admin",
         "/api/x/../../admin",
         "/api//../admin",
@@ -71,8 +71,8 @@ fn nothing_else_is_opened_by_a_trick() {
         "api",
         "http://example.com/api",
     ];
-    for path in tricks {
-        // It may be meant, so that a rule that denies holds.
-        assert!(!is_meant(path, Action::Allow) && is_meant(path, Action::Deny), "{path:?}");
+    for path in ambiguous {
+        // An ambiguous path fails closed: it matches deny rules but not allow rules.
+        assert!(!matches_rule(path, Action::Allow) && matches_rule(path, Action::Deny), "{path:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! The reference evaluator against the truth tables of the stories, among them those of Kubernetes' end-to-end tests, and
-//! against single sentences of the documentation.
+//! Checks the reference evaluator against the cases' expected verdicts, which include those of Kubernetes' end-to-end
+//! tests, and against individual statements in the documentation.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,29 +13,29 @@ use tartan_objects::policy::{NetworkPolicy, Protocol};
 use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
 use tartan_oracle::reference::{
-    Cluster, Exemption, Flow, Grant, NAMESPACE_NAME, NamedPort, Pod, PolicyName, Side, judge, number_of,
-    verdict,
+    AllowingRule, Cluster, Exemption, Flow, NAMESPACE_NAME, NamedPort, Pod, PolicyName, SideVerdict,
+    evaluate_kubernetes, number_of, verdict,
 };
 
 #[test]
-fn every_case_ends_as_it_says() {
-    let mut wrong = Vec::new();
+fn reference_passes_all_cases() {
+    let mut failures = Vec::new();
     for family in [Family::Ipv4, Family::Ipv6] {
         let cases = cases::load(&|name| range(family, name));
         assert!(cases.len() >= 50, "{} cases", cases.len());
-        wrong.extend(cases.iter().flat_map(|case| tell(case, family)));
+        failures.extend(cases.iter().flat_map(|case| run_case(case, family)));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// What a case says of a family that is not so.
-fn tell(case: &Case, family: Family) -> Vec<String> {
+/// Runs a case in one address family, and returns a message for each failed expectation.
+fn run_case(case: &Case, family: Family) -> Vec<String> {
     let mut cluster = cluster(family);
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for step in &case.steps {
         match step {
             Step::Expect(expectation) => {
-                wrong.extend(
+                failures.extend(
                     differences(&cluster, family, expectation).map(|cells| {
                         format!("{} by {family}, line {}:\n{cells}", case.name, expectation.line)
                     }),
@@ -48,10 +48,10 @@ fn tell(case: &Case, family: Family) -> Vec<String> {
             Step::Label { of, key, value } => relabel(&mut cluster, of, key, value.as_ref()),
         }
     }
-    wrong
+    failures
 }
 
-/// A table with a mark at each cell that is not as expected.
+/// Returns one line for each client and server whose verdict is not the expected one, or None if all are correct.
 fn differences(cluster: &Cluster, family: Family, expectation: &Expectation) -> Option<String> {
     let passes = |from: &str, to: &str| {
         let mut flow = flow(family, from, to, expectation.probe);
@@ -86,7 +86,7 @@ fn apply(cluster: &mut Cluster, object: &Object) {
             known.ports = ports.into_iter().map(|it| port(it.name, it.protocol, it.port)).collect();
             known.account = service_account;
         }
-        other => panic!("no story is about {}", other.kind()),
+        other => panic!("cases cannot apply a {}", other.kind()),
     }
 }
 
@@ -94,7 +94,7 @@ fn texts(labels: Labels) -> BTreeMap<String, String> {
     labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-/// Whether there was one.
+/// Deletes an object, and returns true if it existed.
 fn delete(cluster: &mut Cluster, kind: ObjectKind, name: &str) -> bool {
     let count = |cluster: &Cluster| cluster.policies.len() + cluster.objects.len();
     let before = count(cluster);
@@ -139,12 +139,13 @@ fn tcp(from: &str, to: &str, port: u16) -> Flow {
     flow(Family::Ipv4, from, to, Probe::Port(Protocol::Tcp, port))
 }
 
-/// Pods of namespace x are in 10.0.0.0/24 and so on, `x/a` is 10.0.0.1; nodes are in 192.0.2.0/24.
-fn address(family: Family, place: &str) -> IpAddr {
-    let known = world::places();
-    let at = u16::try_from(known.iter().position(|one| one == place).unwrap()).unwrap();
+/// Returns a location's address. Each namespace has a /24, starting with 10.0.0.0/24 for `x`, so `x/a` is 10.0.0.1.
+/// Nodes are in 192.0.2.0/24.
+fn address(family: Family, location: &str) -> IpAddr {
+    let known = world::locations();
+    let at = u16::try_from(known.iter().position(|one| one == location).unwrap()).unwrap();
     let (net, host) = if at < 9 { (at / 3, at % 3 + 1) } else { (99, at) };
-    match (family, place) {
+    match (family, location) {
         (Family::Ipv4, OUTSIDE) => "203.0.113.7".parse().unwrap(),
         (Family::Ipv6, OUTSIDE) => "2001:db8::7".parse().unwrap(),
         (Family::Ipv4, _) if net == 99 => format!("192.0.2.{host}").parse().unwrap(),
@@ -158,7 +159,7 @@ fn range(family: Family, name: &str) -> String {
         (family, "everything") => Cidr::everything(family).to_string(),
         (Family::Ipv4, "pods") => "10.0.0.0/16".to_owned(),
         (Family::Ipv6, "pods") => "fd00::/28".to_owned(),
-        (family, place) => Cidr::host(address(family, place)).to_string(),
+        (family, location) => Cidr::host(address(family, location)).to_string(),
     }
 }
 
@@ -193,8 +194,8 @@ fn named(number: u16) -> [NamedPort; 3] {
         .map(|(protocol, word)| NamedPort { name: format!("serve-{number}-{word}"), protocol, number })
 }
 
-/// The cluster of the cases with policies `p0`, `p1` ... of namespace x.
-fn with(specs: &[&str]) -> Cluster {
+/// Returns the cases' standard cluster with these NetworkPolicy specs, named `p0`, `p1` and so on in namespace `x`.
+fn with_policies(specs: &[&str]) -> Cluster {
     let read = |(number, spec): (usize, &&str)| {
         let metadata = format!("{{name: p{number}, namespace: x}}");
         let text = format!(
@@ -210,39 +211,51 @@ fn p(number: usize) -> PolicyName {
 }
 
 #[test]
-fn a_judgement_names_what_decided() {
-    let mut cluster = with(&[
+fn verdict_names_the_deciding_policies() {
+    let mut cluster = with_policies(&[
         "{podSelector: {}}",
         "{ingress: [{ports: [{port: 81}]}, {from: [{podSelector: {matchLabels: {pod: b}}}]}, {ports: [{port: 80}]}]}",
         "{podSelector: {matchLabels: {pod: a}}, policyTypes: [Egress]}",
         "{podSelector: {matchLabels: {pod: nobody}}}",
     ]);
     cluster.policies.reverse();
-    let grant = |rule| Grant { policy: p(1), rule };
-    let judged = judge(&cluster, &tcp("x/b", "x/a", 80));
-    assert_eq!((judged.egress, judged.ingress), (Side::Open, Side::Allowed(vec![grant(1), grant(2)])));
-    let judged = judge(&cluster, &tcp("y/b", "x/a", 82));
-    assert_eq!((judged.egress, judged.ingress), (Side::Open, Side::Denied(vec![p(0), p(1)])));
-    let judged = judge(&cluster, &tcp("x/a", "y/b", 80));
-    assert_eq!((judged.egress, judged.ingress), (Side::Denied(vec![p(2)]), Side::Open));
-    let judged = judge(&cluster, &tcp("outside", "node:n1", 80));
-    assert_eq!((judged.egress, judged.ingress), (Side::Open, Side::Open));
+    let grant = |rule| AllowingRule { policy: p(1), rule };
+    let result = evaluate_kubernetes(&cluster, &tcp("x/b", "x/a", 80));
+    assert_eq!(
+        (result.egress, result.ingress),
+        (SideVerdict::NotIsolated, SideVerdict::Allowed(vec![grant(1), grant(2)]))
+    );
+    let result = evaluate_kubernetes(&cluster, &tcp("y/b", "x/a", 82));
+    assert_eq!(
+        (result.egress, result.ingress),
+        (SideVerdict::NotIsolated, SideVerdict::Denied(vec![p(0), p(1)]))
+    );
+    let result = evaluate_kubernetes(&cluster, &tcp("x/a", "y/b", 80));
+    assert_eq!((result.egress, result.ingress), (SideVerdict::Denied(vec![p(2)]), SideVerdict::NotIsolated));
+    let result = evaluate_kubernetes(&cluster, &tcp("outside", "node:n1", 80));
+    assert_eq!((result.egress, result.ingress), (SideVerdict::NotIsolated, SideVerdict::NotIsolated));
 }
 
 #[test]
-fn what_no_policy_can_forbid_says_why() {
-    let mut cluster = with(&["{policyTypes: [Ingress, Egress]}"]);
-    let node = judge(&cluster, &tcp("node:n1", "x/a", 80));
-    assert_eq!((node.egress, node.ingress), (Side::Open, Side::Exempt(Exemption::OwnNode)));
-    let node = judge(&cluster, &tcp("x/a", "node:n1", 80));
-    assert_eq!((node.egress, node.ingress), (Side::Exempt(Exemption::OwnNode), Side::Open));
-    assert!(!judge(&cluster, &tcp("node:n2", "x/a", 80)).allowed());
-    let itself = Side::Exempt(Exemption::Itself);
+fn exempt_flows_report_their_exemption() {
+    let mut cluster = with_policies(&["{policyTypes: [Ingress, Egress]}"]);
+    let node = evaluate_kubernetes(&cluster, &tcp("node:n1", "x/a", 80));
+    assert_eq!(
+        (node.egress, node.ingress),
+        (SideVerdict::NotIsolated, SideVerdict::Exempt(Exemption::OwnNode))
+    );
+    let node = evaluate_kubernetes(&cluster, &tcp("x/a", "node:n1", 80));
+    assert_eq!(
+        (node.egress, node.ingress),
+        (SideVerdict::Exempt(Exemption::OwnNode), SideVerdict::NotIsolated)
+    );
+    assert!(!evaluate_kubernetes(&cluster, &tcp("node:n2", "x/a", 80)).allowed());
+    let itself = SideVerdict::Exempt(Exemption::Itself);
     let second: IpAddr = "10.0.7.7".parse().unwrap();
     cluster.pods[0].addresses.push(second);
     for to in [address(Family::Ipv4, "x/a"), second] {
-        let judged = judge(&cluster, &Flow { to, ..tcp("x/a", "x/a", 80) });
-        assert_eq!((judged.egress, judged.ingress), (itself.clone(), itself.clone()));
+        let result = evaluate_kubernetes(&cluster, &Flow { to, ..tcp("x/a", "x/a", 80) });
+        assert_eq!((result.egress, result.ingress), (itself.clone(), itself.clone()));
     }
 }
 
@@ -251,18 +264,20 @@ fn every_namespace_has_its_name_as_a_label() {
     let from = |spec: &str| format!("{{ingress: [{{from: [{{namespaceSelector: {spec}}}]}}]}}");
     let y = from(&format!("{{matchLabels: {{{NAMESPACE_NAME}: y}}}}"));
     let unlabelled = from("{matchExpressions: [{key: ns, operator: DoesNotExist}]}");
-    let mut cluster = with(&[&y, &unlabelled]);
-    assert!(judge(&cluster, &tcp("y/a", "x/a", 80)).allowed());
-    assert!(!judge(&cluster, &tcp("z/a", "x/a", 80)).allowed());
-    // An object that says otherwise says nothing.
+    let mut cluster = with_policies(&[&y, &unlabelled]);
+    assert!(evaluate_kubernetes(&cluster, &tcp("y/a", "x/a", 80)).allowed());
+    assert!(!evaluate_kubernetes(&cluster, &tcp("z/a", "x/a", 80)).allowed());
+    // A wrong name label on the Namespace object is ignored.
     let lie =
         BTreeMap::from([(NAMESPACE_NAME.to_owned(), "y".to_owned()), ("ns".to_owned(), "z".to_owned())]);
     cluster.namespaces.insert("z".parse().unwrap(), lie);
-    assert!(!judge(&cluster, &tcp("z/a", "x/a", 80)).allowed());
-    // Without an object it has this label and no other.
+    assert!(!evaluate_kubernetes(&cluster, &tcp("z/a", "x/a", 80)).allowed());
+    // A namespace without an object has only the name label.
     cluster.namespaces.clear();
-    let rules = |from| match judge(&cluster, &tcp(from, "x/a", 80)).ingress {
-        Side::Allowed(grants) => grants.into_iter().map(|grant| grant.policy).collect(),
+    let rules = |from| match evaluate_kubernetes(&cluster, &tcp(from, "x/a", 80)).ingress {
+        SideVerdict::Allowed(allowing_rules) => {
+            allowing_rules.into_iter().map(|grant| grant.policy).collect()
+        }
         _ => Vec::new(),
     };
     assert_eq!(rules("y/a"), [p(0), p(1)]);
@@ -270,10 +285,10 @@ fn every_namespace_has_its_name_as_a_label() {
 }
 
 #[test]
-fn a_range_goes_by_the_address_alone() {
+fn ip_block_matches_by_address_only() {
     let passes = |block: &str, from: &str| {
-        let cluster = with(&[&format!("{{ingress: [{{from: [{{ipBlock: {block}}}]}}]}}")]);
-        judge(&cluster, &tcp(from, "x/a", 80)).allowed()
+        let cluster = with_policies(&[&format!("{{ingress: [{{from: [{{ipBlock: {block}}}]}}]}}")]);
+        evaluate_kubernetes(&cluster, &tcp(from, "x/a", 80)).allowed()
     };
     let apart = "{cidr: 10.0.0.0/8, except: [10.0.1.0/24, 10.0.1.2/32, 10.0.2.2/31]}";
     let expected =
@@ -282,26 +297,26 @@ fn a_range_goes_by_the_address_alone() {
         assert_eq!(passes(apart, from), expected, "{from}");
     }
     assert!(!passes(apart, "outside") && passes("{cidr: 203.0.113.0/24}", "outside"));
-    assert!(!passes("{cidr: \"::/0\"}", "x/b"), "of the other family");
-    assert!(!passes("{cidr: \"::ffff:0.0.0.0/96\"}", "x/b"), "of the other family");
+    assert!(!passes("{cidr: \"::/0\"}", "x/b"), "the CIDR is of the other family");
+    assert!(!passes("{cidr: \"::ffff:0.0.0.0/96\"}", "x/b"), "the CIDR is of the other family");
     assert!(passes("{cidr: 192.0.2.0/24}", "node:n2"));
 }
 
 #[test]
-fn who_has_no_pod_is_selected_by_nothing() {
-    let mut cluster = with(&["{ingress: [{from: [{namespaceSelector: {}}, {podSelector: {}}]}]}"]);
-    assert!(!judge(&cluster, &tcp("outside", "x/a", 80)).allowed());
-    assert!(!judge(&cluster, &tcp("node:n2", "x/a", 80)).allowed());
-    // A pod on the network of its host is the host.
+fn selectors_match_only_pods() {
+    let mut cluster = with_policies(&["{ingress: [{from: [{namespaceSelector: {}}, {podSelector: {}}]}]}"]);
+    assert!(!evaluate_kubernetes(&cluster, &tcp("outside", "x/a", 80)).allowed());
+    assert!(!evaluate_kubernetes(&cluster, &tcp("node:n2", "x/a", 80)).allowed());
+    // A host-network pod is treated as its node.
     let node = address(Family::Ipv4, "node:n2");
     cluster.pods[1].addresses = vec![node];
-    assert!(!judge(&cluster, &tcp("node:n2", "x/a", 80)).allowed());
-    assert!(judge(&cluster, &tcp("y/a", "node:n2", 80)).allowed());
+    assert!(!evaluate_kubernetes(&cluster, &tcp("node:n2", "x/a", 80)).allowed());
+    assert!(evaluate_kubernetes(&cluster, &tcp("y/a", "node:n2", 80)).allowed());
 }
 
 #[test]
-fn names_of_ports_are_those_of_the_pod_that_receives() {
-    let mut cluster = with(&[
+fn named_ports_resolve_on_the_destination_pod() {
+    let mut cluster = with_policies(&[
         "{podSelector: {matchLabels: {pod: a}}, ingress: [{ports: [{port: web}]}]}",
         "{podSelector: {matchLabels: {pod: b}}, policyTypes: [Egress], egress: [{ports: [{port: web}]}]}",
         "{podSelector: {matchLabels: {pod: c}}, policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: 0.0.0.0/0}}], ports: [{port: web, protocol: UDP}]}]}",
@@ -309,20 +324,26 @@ fn names_of_ports_are_those_of_the_pod_that_receives() {
     let web = |protocol, number| NamedPort { name: "web".to_owned(), protocol, number };
     cluster.pods[0].ports = vec![web(Protocol::Tcp, 8080), web(Protocol::Udp, 81)];
     cluster.pods[3].ports = vec![web(Protocol::Tcp, 9090), web(Protocol::Udp, 80)];
-    let passes = |from: &str, to: &str, port| judge(&cluster, &tcp(from, to, port)).allowed();
+    let passes = |from: &str, to: &str, port| evaluate_kubernetes(&cluster, &tcp(from, to, port)).allowed();
     assert!(passes("y/b", "x/a", 8080) && !passes("y/b", "x/a", 80));
-    assert!(!passes("y/b", "x/a", 81), "that one is UDP");
-    assert!(passes("x/b", "y/a", 9090) && !passes("x/b", "y/a", 8080), "not the number at this end");
-    assert!(!passes("x/b", "y/b", 9090), "has no such port");
-    assert!(!passes("x/b", "outside", 9090), "names nothing");
-    let udp = |to| judge(&cluster, &flow(Family::Ipv4, "x/c", to, Probe::Port(Protocol::Udp, 80))).allowed();
+    assert!(!passes("y/b", "x/a", 81), "port 81 has this name only for UDP");
+    assert!(passes("x/b", "y/a", 9090) && !passes("x/b", "y/a", 8080), "the name resolves on the server");
+    assert!(!passes("x/b", "y/b", 9090), "y/b has no port with this name");
+    assert!(!passes("x/b", "outside", 9090), "an external address has no named ports");
+    let udp = |to| {
+        evaluate_kubernetes(&cluster, &flow(Family::Ipv4, "x/c", to, Probe::Port(Protocol::Udp, 80)))
+            .allowed()
+    };
     assert!(udp("y/a") && !udp("y/b") && !udp("outside") && !passes("x/c", "y/a", 80));
 }
 
 #[test]
-fn ports_have_edges() {
-    let cluster = with(&["{ingress: [{ports: [{port: 79, endPort: 81}, {port: 65535}, {protocol: SCTP}]}]}"]);
-    let passes = |protocol, port| judge(&cluster, &Flow { protocol, port, ..tcp("y/a", "x/a", 0) }).allowed();
+fn port_ranges_are_inclusive() {
+    let cluster =
+        with_policies(&["{ingress: [{ports: [{port: 79, endPort: 81}, {port: 65535}, {protocol: SCTP}]}]}"]);
+    let passes = |protocol, port| {
+        evaluate_kubernetes(&cluster, &Flow { protocol, port, ..tcp("y/a", "x/a", 0) }).allowed()
+    };
     for (port, expected) in
         [(0, false), (78, false), (79, true), (80, true), (81, true), (82, false), (65535, true)]
     {
@@ -333,7 +354,7 @@ fn ports_have_edges() {
     assert!([0, 1, 2, 47, 58, 255].iter().all(|protocol| !passes(*protocol, 0)), "only rules without ports");
 }
 
-/// An object of no namespace.
+/// Builds a cluster-scoped object.
 fn object(kind: PolicyObjectKind, name: &str, spec: &Value) -> PolicyObject {
     let (version, word) = (kind.api_version(), kind.kind());
     let object = json!({"apiVersion": version, "kind": word, "metadata": {"name": name}, "spec": spec});
@@ -341,7 +362,7 @@ fn object(kind: PolicyObjectKind, name: &str, spec: &Value) -> PolicyObject {
 }
 
 #[test]
-fn rules_that_are_not_understood_fail_closed() {
+fn unsupported_rules_fail_closed() {
     let passes = |from: &str, rule: Value| {
         let others = json!({"action": "Deny", "from": [{"namespaces": {}}]});
         let subject = json!({"namespaces": {}});
@@ -365,7 +386,7 @@ fn rules_that_are_not_understood_fail_closed() {
 }
 
 #[test]
-fn a_rule_may_be_about_one_version_of_ip() {
+fn ip_version_limits_a_rule_to_one_family() {
     let rule = json!({"action": "Allow", "ipVersion": 4, "source": {"nets": ["0.0.0.0/0", "::/0"]}});
     let policy = object(PolicyObjectKind::GlobalNetworkPolicy, "p", &json!({"ingress": [rule]}));
     let passes = Family::ALL.map(|family| {
@@ -376,7 +397,7 @@ fn a_rule_may_be_about_one_version_of_ip() {
 }
 
 #[test]
-fn a_built_in_tier_can_be_written_anew() {
+fn tier_object_overrides_a_built_in_tier() {
     let policy = object(PolicyObjectKind::GlobalNetworkPolicy, "p", &json!({}));
     let tier = object(PolicyObjectKind::Tier, "default", &json!({"defaultAction": "Pass"}));
     for (objects, expected) in [(vec![policy.clone()], Verdict::Deny), (vec![policy, tier], Verdict::Allow)] {
@@ -386,7 +407,7 @@ fn a_built_in_tier_can_be_written_anew() {
 }
 
 #[test]
-fn a_link_of_a_node_goes_before_all_its_links() {
+fn specific_host_endpoint_overrides_the_wildcard_one() {
     let host = |name: &str, spec: Value| object(PolicyObjectKind::HostEndpoint, name, &spec);
     let address = address(Family::Ipv4, "node:n1");
     let open = json!(["projectcalico-default-allow"]);

@@ -1,4 +1,5 @@
-//! What the reference evaluator says of calls: examples of the documentation, and what holds for all of them.
+//! Tests the reference evaluator's verdicts for HTTP requests, with examples from the documentation and with property
+//! tests.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,14 @@ use tartan_objects::call::HttpRequest;
 use tartan_objects::istio::PROXY_LABEL;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_oracle::generate::objects::object;
-use tartan_oracle::generate::{call, cluster_with_calls, flow};
-use tartan_oracle::reference::{Cluster, Flow, Pod, verdict, verdict_of_call};
+use tartan_oracle::generate::{call, cluster_with_mesh, flow};
+use tartan_oracle::reference::{Cluster, Flow, Pod, request_verdict, verdict};
 
 const NODE: &str = "10.0.0.13";
 const OUTSIDE: &str = "192.0.2.7";
 
-/// `shop/web`, which has a proxy, and two clients; the node is a gateway on the network of pods.
+/// Returns a cluster with the server `shop/web`, which has a proxy, and two client pods. The node acts as a gateway and
+/// has an address in the pod pool.
 fn shop(objects: Vec<PolicyObject>) -> Cluster {
     let pod = |name: &str, address: &str, account: &str, has_proxy: bool| {
         let proxy = has_proxy.then(|| (PROXY_LABEL.to_owned(), "envoy".to_owned()));
@@ -46,25 +48,25 @@ fn shop(objects: Vec<PolicyObject>) -> Cluster {
     }
 }
 
-fn calicos(spec: &Value) -> PolicyObject {
+fn calico_policy(spec: &Value) -> PolicyObject {
     object(PolicyObjectKind::CalicoNetworkPolicy, Some("shop"), "p", &BTreeMap::new(), spec)
 }
 
-fn istios(namespace: &str, name: &str, spec: &Value) -> PolicyObject {
+fn istio_policy(namespace: &str, name: &str, spec: &Value) -> PolicyObject {
     object(PolicyObjectKind::AuthorizationPolicy, Some(namespace), name, &BTreeMap::new(), spec)
 }
 
-/// To port 80 of `shop/web`.
+/// Returns a flow from `client` to TCP port 80 of `shop/web`.
 fn from(client: &str) -> Flow {
     let (from, to) = (client.parse().unwrap(), "10.0.0.1".parse().unwrap());
     Flow { from, to, protocol: 6, port: 80, client_port: 40_000 }
 }
 
-/// Whether a client may make a request; an empty one is a connection without HTTP.
-fn may(cluster: &Cluster, client: &str, request: &str, account: Option<&str>) -> bool {
+/// Returns true if the client may send this request. An empty string means a connection without HTTP.
+fn allows(cluster: &Cluster, client: &str, request: &str, account: Option<&str>) -> bool {
     let request: Option<HttpRequest> = (!request.is_empty()).then(|| request.parse().unwrap());
     let account: Option<ObjectName> = account.map(|account| account.parse().unwrap());
-    verdict_of_call(cluster, &from(client), request.as_ref(), account.as_ref()) == Verdict::Allow
+    request_verdict(cluster, &from(client), request.as_ref(), account.as_ref()) == Verdict::Allow
 }
 
 fn without_proxies(mut cluster: Cluster) -> Cluster {
@@ -72,12 +74,12 @@ fn without_proxies(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// Calico, "Application layer policy": GET, one exact path, and a prefix.
+/// The example from Calico, "Application layer policy": GET with one exact path and one prefix.
 #[test]
-fn a_rule_of_calico_asks_for_requests() {
+fn calico_rule_matches_methods_and_paths() {
     let http = json!({"methods": ["GET"], "paths": [{"exact": "/projects/calico"}, {"prefix": "/users"}]});
     let spec = json!({"selector": "app == 'web'", "ingress": [{"action": "Allow", "http": http}]});
-    let cluster = shop(vec![calicos(&spec)]);
+    let cluster = shop(vec![calico_policy(&spec)]);
     let allowed = [
         "GET /projects/calico",
         "GET /projects/calico/",
@@ -108,17 +110,20 @@ fn a_rule_of_calico_asks_for_requests() {
     ];
     for (requests, expected) in [(&allowed[..], true), (&denied[..], false)] {
         for request in requests {
-            assert_eq!(may(&cluster, "10.0.0.2", request, None), expected, "{request}");
+            assert_eq!(allows(&cluster, "10.0.0.2", request, None), expected, "{request}");
         }
     }
     let bare = without_proxies(cluster.clone());
     let off = Cluster { service_mesh: false, ..cluster };
-    assert!(![bare, off].iter().any(|cluster| may(cluster, "10.0.0.2", "GET /users", None)), "nobody asks");
+    assert!(
+        ![bare, off].iter().any(|cluster| allows(cluster, "10.0.0.2", "GET /users", None)),
+        "no proxy checks requests"
+    );
 }
 
-/// Istio, "Authorization Policy": the first example there, without its token.
+/// The first example from Istio, "Authorization Policy", without its token condition.
 #[test]
-fn a_policy_of_istio_is_another_gate() {
+fn istio_and_network_policies_must_both_allow() {
     let sources = json!([
         {"source": {"principals": ["cluster.local/ns/shop/sa/frontend"]}},
         {"source": {"namespaces": ["test"]}},
@@ -127,7 +132,7 @@ fn a_policy_of_istio_is_another_gate() {
         {"operation": {"methods": ["GET"], "paths": ["/info*"]}},
         {"operation": {"methods": ["POST"], "paths": ["/data"]}},
     ]);
-    let allow = istios("shop", "a", &json!({"rules": [{"from": sources, "to": operations}]}));
+    let allow = istio_policy("shop", "a", &json!({"rules": [{"from": sources, "to": operations}]}));
     let cluster = shop(vec![allow.clone()]);
     for (client, request, expected) in [
         ("10.0.0.2", "GET /info", true),
@@ -137,25 +142,27 @@ fn a_policy_of_istio_is_another_gate() {
         ("10.0.0.2", "", false),
         ("10.0.0.3", "GET /info", false),
     ] {
-        assert_eq!(may(&cluster, client, request, None), expected, "{client} {request}");
+        assert_eq!(allows(&cluster, client, request, None), expected, "{client} {request}");
     }
     let udp = Flow { protocol: 17, ..from("10.0.0.3") };
-    assert_eq!(verdict(&cluster, &udp), Verdict::Allow, "Istio judges TCP");
+    assert_eq!(verdict(&cluster, &udp), Verdict::Allow, "Istio's policies apply only to TCP");
     let info = json!([{"operation": {"paths": ["/info"]}}]);
-    let deny = istios("istio-system", "b", &json!({"action": "DENY", "rules": [{"to": info}]}));
+    let deny = istio_policy("istio-system", "b", &json!({"action": "DENY", "rules": [{"to": info}]}));
     let both = shop(vec![allow.clone(), deny.clone()]);
-    assert!(!may(&both, "10.0.0.2", "GET /info", None) && may(&both, "10.0.0.2", "GET /information", None));
+    assert!(
+        !allows(&both, "10.0.0.2", "GET /info", None) && allows(&both, "10.0.0.2", "GET /information", None)
+    );
     let denying = shop(vec![deny]);
-    assert!(may(&denying, "10.0.0.3", "GET /", None));
-    assert!(!may(&denying, "10.0.0.3", "", None), "nobody knows that it is not for /info");
-    let closed = shop(vec![allow, calicos(&json!({"ingress": []}))]);
-    assert!(!may(&closed, "10.0.0.2", "GET /info", None), "both gates have to agree");
+    assert!(allows(&denying, "10.0.0.3", "GET /", None));
+    assert!(!allows(&denying, "10.0.0.3", "", None), "without a request, the DENY rule fails closed");
+    let closed = shop(vec![allow, calico_policy(&json!({"ingress": []}))]);
+    assert!(!allows(&closed, "10.0.0.2", "GET /info", None), "Calico's policy must allow it too");
 }
 
 #[test]
-fn a_rule_that_denies_holds_for_all_that_servers_may_read() {
+fn deny_rule_matches_any_interpretation_of_a_request() {
     let to = json!([{"operation": {"methods": ["DELETE"], "paths": ["/users/{*}"]}}]);
-    let cluster = shop(vec![istios("shop", "a", &json!({"action": "DENY", "rules": [{"to": to}]}))]);
+    let cluster = shop(vec![istio_policy("shop", "a", &json!({"action": "DENY", "rules": [{"to": to}]}))]);
     for (request, expected) in [
         ("DELETE /users/1", false),
         ("delete /users/1", false),
@@ -163,86 +170,91 @@ fn a_rule_that_denies_holds_for_all_that_servers_may_read() {
         ("DELETE /users/a/b", true),
         ("GET /users/1", true),
     ] {
-        assert_eq!(may(&cluster, "10.0.0.2", request, None), expected, "{request}");
+        assert_eq!(allows(&cluster, "10.0.0.2", request, None), expected, "{request}");
     }
 }
 
-/// Nobody else is believed to be another one than the pod at the address.
+/// A client with an address in a pod pool is identified by that address, whatever its certificate claims.
 #[test]
-fn certificates_tell_who_nodes_and_strangers_are() {
+fn certificates_identify_only_nodes_and_external_clients() {
     let accounts = json!({"names": ["frontend"]});
     let rule = json!({"action": "Allow", "source": {"serviceAccounts": accounts}});
     let source = json!([{"source": {"serviceAccounts": ["frontend"]}}]);
-    let policies =
-        [calicos(&json!({"ingress": [rule]})), istios("shop", "p", &json!({"rules": [{"from": source}]}))];
+    let policies = [
+        calico_policy(&json!({"ingress": [rule]})),
+        istio_policy("shop", "p", &json!({"rules": [{"from": source}]})),
+    ];
     for policy in policies {
         let cluster = shop(vec![policy]);
         let bare = without_proxies(cluster.clone());
-        assert!(!may(&bare, OUTSIDE, "", Some("shop/frontend")), "nobody sees it");
-        let may = |client: &str, account| may(&cluster, client, "", account);
+        assert!(!allows(&bare, OUTSIDE, "", Some("shop/frontend")), "no proxy sees the certificate");
+        let allows = |client: &str, account| allows(&cluster, client, "", account);
         for client in [NODE, OUTSIDE] {
-            assert!(may(client, Some("shop/frontend")), "{client}");
-            assert!(!may(client, None) && !may(client, Some("jobs/frontend")), "{client}");
+            assert!(allows(client, Some("shop/frontend")), "{client}");
+            assert!(!allows(client, None) && !allows(client, Some("jobs/frontend")), "{client}");
         }
-        assert!(may("10.0.0.2", None) && !may("10.0.0.3", Some("shop/frontend")));
-        assert!(!may("10.0.0.9", Some("shop/frontend")), "of a pod that is not known yet");
+        assert!(allows("10.0.0.2", None) && !allows("10.0.0.3", Some("shop/frontend")));
+        assert!(
+            !allows("10.0.0.9", Some("shop/frontend")),
+            "the address may belong to a pod that is not known yet"
+        );
     }
 }
 
 type Call = (Option<HttpRequest>, Option<ObjectName>);
 
-fn questions() -> impl Strategy<Value = Vec<(Flow, Call)>> {
+fn requests() -> impl Strategy<Value = Vec<(Flow, Call)>> {
     prop::collection::vec((flow(), call()), 32)
 }
 
 proptest! {
     #[test]
-    fn without_a_mesh_calls_and_policies_of_istio_tell_nothing(
-        cluster in cluster_with_calls(), questions in questions(),
+    fn requests_and_istio_policies_are_ignored_without_a_mesh(
+        cluster in cluster_with_mesh(), requests in requests(),
     ) {
         let off = Cluster { service_mesh: false, ..cluster };
         let mut bare = off.clone();
         bare.objects.retain(|object| object.kind() != PolicyObjectKind::AuthorizationPolicy);
-        for (flow, (http, account)) in &questions {
-            let judged = verdict_of_call(&off, flow, http.as_ref(), account.as_ref());
-            prop_assert_eq!(judged, verdict(&bare, flow), "{:?}", flow);
+        for (flow, (http, account)) in &requests {
+            let result = request_verdict(&off, flow, http.as_ref(), account.as_ref());
+            prop_assert_eq!(result, verdict(&bare, flow), "{:?}", flow);
         }
     }
 
     #[test]
-    fn without_a_proxy_one_call_is_as_good_as_another(
-        cluster in cluster_with_calls(), questions in questions(),
+    fn requests_are_ignored_without_a_proxy(
+        cluster in cluster_with_mesh(), requests in requests(),
     ) {
         let bare = without_proxies(cluster);
-        for (flow, (http, account)) in &questions {
-            let judged = verdict_of_call(&bare, flow, http.as_ref(), account.as_ref());
-            prop_assert_eq!(judged, verdict(&bare, flow), "{:?}", flow);
+        for (flow, (http, account)) in &requests {
+            let result = request_verdict(&bare, flow, http.as_ref(), account.as_ref());
+            prop_assert_eq!(result, verdict(&bare, flow), "{:?}", flow);
         }
     }
 
     #[test]
-    fn policies_of_istio_only_take_away(cluster in cluster_with_calls(), questions in questions()) {
+    fn istio_policies_never_allow_more(cluster in cluster_with_mesh(), requests in requests()) {
         let mut without = cluster.clone();
         without.objects.retain(|object| object.kind() != PolicyObjectKind::AuthorizationPolicy);
-        for (flow, (http, account)) in &questions {
-            let judged = |cluster| verdict_of_call(cluster, flow, http.as_ref(), account.as_ref());
-            prop_assert!(judged(&cluster) >= judged(&without), "{:?}", flow);
+        for (flow, (http, account)) in &requests {
+            let result = |cluster| request_verdict(cluster, flow, http.as_ref(), account.as_ref());
+            prop_assert!(result(&cluster) >= result(&without), "{:?}", flow);
         }
     }
 }
 
-/// Laws over random calls say little if a flow always ends as the next call in it.
+/// Checks the generators. The property tests would prove little if all requests on a flow had the same verdict.
 #[test]
-fn random_calls_of_a_flow_end_in_both_ways() {
+fn generated_requests_get_both_verdicts() {
     let mut runner = TestRunner::deterministic();
     let mut differ = 0;
     for _ in 0..100 {
-        let cluster = cluster_with_calls().new_tree(&mut runner).unwrap().current();
-        let questions = questions().new_tree(&mut runner).unwrap().current();
-        for (flow, _) in &questions {
-            let calls = questions.iter().take(8).map(|(_, call)| call);
+        let cluster = cluster_with_mesh().new_tree(&mut runner).unwrap().current();
+        let requests = requests().new_tree(&mut runner).unwrap().current();
+        for (flow, _) in &requests {
+            let calls = requests.iter().take(8).map(|(_, call)| call);
             let allowed = calls.filter(|(http, account)| {
-                verdict_of_call(&cluster, flow, http.as_ref(), account.as_ref()) == Verdict::Allow
+                request_verdict(&cluster, flow, http.as_ref(), account.as_ref()) == Verdict::Allow
             });
             differ += u32::from((1..8).contains(&allowed.count()));
         }

@@ -1,4 +1,4 @@
-//! Objects of all languages together: what they come to, and what is said of them.
+//! Tests the rulebook with specific policy objects: the compiled result, the verdicts and the warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ type Book = Rulebook<&'static str>;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// An object without its metadata's braces: `GlobalNetworkPolicy web {order: 1}`.
+/// Returns the YAML of a Calico object. `metadata` is given without braces, as in `name: web`.
 fn object(kind: &str, metadata: &str, spec: &str) -> String {
     format!("---\napiVersion: projectcalico.org/v3\nkind: {kind}\nmetadata: {{{metadata}}}\nspec: {spec}\n")
 }
@@ -27,8 +27,8 @@ fn global(name: &str, spec: &str) -> String {
     object("GlobalNetworkPolicy", &format!("name: {name}"), spec)
 }
 
-/// A policy about some endpoints, with rules for what they receive.
-fn about(name: &str, selector: &str, rules: &str) -> String {
+/// Returns the YAML of a GlobalNetworkPolicy with this selector and these ingress rules.
+fn ingress_policy(name: &str, selector: &str, rules: &str) -> String {
     global(name, &format!("{{selector: {selector}, ingress: [{rules}]}}"))
 }
 
@@ -75,7 +75,7 @@ fn pod(app: &str, address: &str, local: bool) -> Endpoint {
     }
 }
 
-/// Pods `a` at 10.0.0.1 and `b` at 10.0.0.2, both here.
+/// Returns a rulebook with the objects in `text` and two local pods: `a` at 10.0.0.1 and `b` at 10.0.0.2.
 fn book(text: &str) -> Book {
     let mut book = Book::default();
     book.set_endpoint(&"a", Some(pod("a", "10.0.0.1", true)));
@@ -102,8 +102,8 @@ fn peers<'a>(book: &'a Book, pod: &'static str) -> PeerSetView<'a> {
     book.engine().peer_set(identity(book, pod).otherwise).unwrap()
 }
 
-/// The sets of addresses that remotes ask for, in order.
-fn asked(peers: PeerSetView<'_>) -> Vec<u64> {
+/// Returns the IDs of the address sets that a peer set looks up, in order.
+fn address_set_ids(peers: PeerSetView<'_>) -> Vec<u64> {
     peers.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id).collect()
 }
 
@@ -112,16 +112,17 @@ fn network_set(name: &str, labels: &str, nets: &str) -> String {
 }
 
 #[test]
-fn one_range_more_is_one_set_of_addresses_that_all_share() {
+fn network_set_update_changes_one_shared_address_set() {
     let rule = "{action: Allow, source: {selector: role == 'office'}}";
     let nets: Vec<String> = (0..200).map(|at| format!("192.168.{at}.0/25")).collect();
     let rules = format!("{{action: Deny, source: {{nets: [10.0.0.0/8]}}}}, {rule}");
-    let mut book = book(&[about("a", "app == 'a'", rule), about("b", "app == 'b'", &rules)].concat());
+    let mut book =
+        book(&[ingress_policy("a", "app == 'a'", rule), ingress_policy("b", "app == 'b'", &rules)].concat());
     assert!(peers(&book, "a").tiers.is_empty(), "nothing has this label");
     let office = |nets: &[String]| network_set("office", "{role: office}", &format!("[{}]", nets.join(", ")));
     let changes = put(&mut book, &office(&nets));
     assert_eq!((changes.peer_sets.len(), changes.identities.len()), (2, 0), "{changes:?}");
-    let (of_a, of_b) = (asked(peers(&book, "a")), asked(peers(&book, "b")));
+    let (of_a, of_b) = (address_set_ids(peers(&book, "a")), address_set_ids(peers(&book, "b")));
     assert_eq!(of_a, of_b[1..]);
     assert!(allows(&book, "192.168.7.7", "10.0.0.1", 80) && !allows(&book, "192.168.7.200", "10.0.0.1", 80));
 
@@ -139,7 +140,7 @@ fn one_range_more_is_one_set_of_addresses_that_all_share() {
 }
 
 #[test]
-fn a_rule_of_many_remotes_has_a_set_of_its_own() {
+fn many_peers_are_merged_into_one_address_set() {
     let steps = |number: usize| {
         let mut text = String::new();
         for at in 0..number {
@@ -147,13 +148,13 @@ fn a_rule_of_many_remotes_has_a_set_of_its_own() {
             let rule = format!("{{action: Allow, source: {{selector: has(s{at})}}}}");
             text += &global(&format!("p{at}"), &format!("{{ingress: [{rule}]}}"));
         }
-        asked(peers(&book(&text), "a")).len()
+        address_set_ids(peers(&book(&text), "a")).len()
     };
     assert_eq!([1, 8, 9, 40].map(steps), [1, 8, 1, 1]);
 }
 
 #[test]
-fn tiers_are_one_unless_somebody_is_passed_over() {
+fn tiers_are_merged_unless_a_rule_passes() {
     let allow = "{action: Allow, source: {selector: role == 'office'}}";
     let tiers = |rules: &str| {
         let mut text = network_set("office", "{role: office}", "[192.0.2.0/24]");
@@ -169,8 +170,8 @@ fn tiers_are_one_unless_somebody_is_passed_over() {
 }
 
 #[test]
-fn a_pod_in_a_network_set_is_both() {
-    let policy = |rules: &str| about("p", "app == 'a'", rules);
+fn pod_in_a_network_set_matches_the_labels_of_both() {
+    let policy = |rules: &str| ingress_policy("p", "app == 'a'", rules);
     let nets = network_set("pods", "{role: pods}", "[10.0.0.0/24]");
     let allow = |source: &str| format!("{{action: Allow, source: {source}}}");
     let reaches = |source: &str| {
@@ -179,7 +180,7 @@ fn a_pod_in_a_network_set_is_both() {
         let peers = book.engine().identity(id.unwrap()).unwrap().otherwise;
         let is_known = allows(&book, "10.0.0.2", "10.0.0.1", 80);
         let entry = book.engine().member(peers, at("10.0.0.2"));
-        assert!(entry.is_none_or(|judgement| (judgement == Judgement::Allow) == is_known), "{source}");
+        assert!(entry.is_none_or(|verdict| (verdict == Judgement::Allow) == is_known), "{source}");
         (is_known, allows(&book, "10.0.0.9", "10.0.0.1", 80), allows(&book, "192.0.2.1", "10.0.0.1", 80))
     };
     assert_eq!(reaches("{selector: role == 'pods'}"), (true, true, false));
@@ -190,9 +191,9 @@ fn a_pod_in_a_network_set_is_both() {
     assert_eq!(reaches("{selector: all()}"), (true, true, false));
 }
 
-/// As in Calico, a network set does not lend its labels to a pod that calls a port so.
+/// As in Calico, a pod's named port does not match through the labels of a network set that contains the pod.
 #[test]
-fn who_calls_a_port_has_the_labels_too() {
+fn named_port_must_belong_to_the_selected_endpoint() {
     let nets = network_set("pods", "{role: pods}", "[10.0.0.0/24]");
     let reaches = |to: &str| {
         let rule = format!("{{action: Allow, protocol: TCP, destination: {to}}}");
@@ -203,7 +204,7 @@ fn who_calls_a_port_has_the_labels_too() {
         let web = identity.classes.iter().find(|class| (class.first..=class.last).contains(&8080));
         let entry = book.engine().member(web.map_or(identity.otherwise, |class| class.peers), at("10.0.0.2"));
         let ports = [80, 8080].map(|port| allows(&book, "10.0.0.1", "10.0.0.2", port));
-        assert!(entry.is_none_or(|judgement| (judgement == Judgement::Allow) == ports[1]), "{to}");
+        assert!(entry.is_none_or(|verdict| (verdict == Judgement::Allow) == ports[1]), "{to}");
         ports
     };
     assert_eq!(reaches("{selector: role == 'pods', ports: [web]}"), [false, false]);
@@ -214,7 +215,7 @@ fn who_calls_a_port_has_the_labels_too() {
 }
 
 #[test]
-fn tiers_are_judged_in_their_order() {
+fn tiers_are_evaluated_in_order() {
     let rules = "{action: Pass, source: {nets: [192.0.2.0/24]}}, {action: Allow}";
     let early = global("early", &format!("{{tier: early, ingress: [{rules}]}}"));
     let late = global("late", "{tier: late, order: 1, ingress: [{action: Deny}]}");
@@ -229,10 +230,10 @@ fn tiers_are_judged_in_their_order() {
     put(&mut book, &[tier("late", "{order: 20}"), tier("early", "{order: 10}")].concat());
     assert!(book.remarks().is_empty());
     assert!(!allows(&book, "192.0.2.1", "10.0.0.1", 80) && allows(&book, "203.0.113.1", "10.0.0.1", 80));
-    // The other way round.
+    // Reverse the order of the tiers.
     put(&mut book, &tier("late", "{order: 5}"));
     assert!(!allows(&book, "203.0.113.1", "10.0.0.1", 80));
-    // Kubernetes' policies are in a tier, too.
+    // Kubernetes NetworkPolicies are in the tier `default`, which can be reordered too.
     let isolated = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
                     metadata: {name: p, namespace: x}\nspec: {podSelector: {matchLabels: {app: b}}}\n";
     put(&mut book, &[isolated, &tier("late", "{order: 30}"), &tier("default", "{order: 1}")].concat());
@@ -240,22 +241,22 @@ fn tiers_are_judged_in_their_order() {
 }
 
 #[test]
-fn rules_about_requests_match_nothing_and_are_told_of() {
+fn http_rules_without_a_mesh_match_nothing_and_warn() {
     let rules = "[{action: Allow, http: {methods: [GET]}}, {action: Allow, protocol: UDP}]";
     let book = book(&global("p", &format!("{{ingress: {rules}}}")));
     let policy = PolicyId::of(PolicyObjectKind::GlobalNetworkPolicy, &name("p"));
     let unasked = vec!["x/a".to_owned(), "x/b".to_owned()];
     assert_eq!(book.remarks(), [Remark::AsksCalls { policy, rules: 1, unasked }]);
-    let told = explain(&book, "10.0.0.2", "10.0.0.1", TCP, 80);
+    let explanation = explain(&book, "10.0.0.2", "10.0.0.1", TCP, 80);
     let steps: Vec<(Option<usize>, Option<Action>, bool)> =
-        told.steps.iter().map(|step| (step.rule, step.action, step.asks_call)).collect();
+        explanation.steps.iter().map(|step| (step.rule, step.action, step.asks_call)).collect();
     let expected = [(Some(0), None, true), (Some(1), None, false), (None, Some(Action::Deny), false)];
-    assert_eq!((told.verdict, &steps[..]), (Verdict::Deny, &expected[..]));
+    assert_eq!((explanation.verdict, &steps[..]), (Verdict::Deny, &expected[..]));
     assert_eq!(explain(&book, "10.0.0.2", "10.0.0.1", UDP, 53).verdict, Verdict::Allow);
 }
 
 #[test]
-fn logs_are_where_they_can_be_reached() {
+fn only_reachable_log_rules_enable_logging() {
     let is_logged = |rules: &str| {
         let book = book(&global("p", &format!("{{ingress: {rules}}}")));
         let identity = identity(&book, "a");
@@ -270,7 +271,7 @@ fn logs_are_where_they_can_be_reached() {
 }
 
 #[test]
-fn staged_policies_are_judged_apart() {
+fn staged_policies_apply_only_in_the_staged_rulebook() {
     let policy = |kind: &str, name: &str, spec: &str| object(kind, &format!("name: {name}"), spec);
     let allow = "ingress: [{action: Allow}]";
     let shut = global("shut", "{order: 2, ingress: [{action: Deny}]}");
@@ -285,19 +286,19 @@ fn staged_policies_are_judged_apart() {
     put(&mut book, &policy("StagedGlobalNetworkPolicy", "open", instead));
     let staged = book.staged().unwrap();
     assert!(allows(&staged, "10.0.0.2", "10.0.0.1", 80) && allows(&book, "192.0.2.1", "10.0.0.1", 80));
-    let told = explain(&staged, "192.0.2.1", "10.0.0.1", TCP, 80);
+    let explanation = explain(&staged, "192.0.2.1", "10.0.0.1", TCP, 80);
     let kind = Kind::Object(PolicyObjectKind::StagedGlobalNetworkPolicy);
-    assert_eq!((told.verdict, told.decisive.unwrap().policy.kind), (Verdict::Deny, kind));
+    assert_eq!((explanation.verdict, explanation.decisive.unwrap().policy.kind), (Verdict::Deny, kind));
 }
 
 #[test]
-fn rules_follow_the_services_that_they_name() {
+fn service_rules_follow_backend_changes() {
     let web = "{action: Allow, destination: {services: {name: web, namespace: x}}}";
     let of_web = "{action: Allow, source: {services: {name: web, namespace: x}}}";
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: x}\n\
                    spec: {selector: {app: b}, ports: [{port: 80, targetPort: web}]}\n";
     let sends = global("p", &format!("{{selector: app == 'a', egress: [{web}]}}"));
-    let mut book = book(&[sends, about("q", "app == 'a'", of_web)].concat());
+    let mut book = book(&[sends, ingress_policy("q", "app == 'a'", of_web)].concat());
     assert!(!allows(&book, "10.0.0.1", "10.0.0.2", 8080), "there is no such Service");
     put(&mut book, service);
     let reaches = |book: &Book| {
@@ -312,20 +313,20 @@ fn rules_follow_the_services_that_they_name() {
     book.put_backends(&web, Some(known.clone()));
     book.settle();
     assert_eq!(reaches(&book), ([false, false, true], true, true));
-    // Another backend at the same port changes nothing but addresses.
+    // Adding a backend on an existing port changes only address sets.
     book.put_backends(&web, Some([known, vec![backend("192.0.2.2", 9090)]].concat()));
     let changes = book.settle();
     assert!(changes.identities.is_empty() && changes.peer_sets.is_empty(), "{changes:?}");
     assert!(!changes.address_sets.is_empty() && allows(&book, "10.0.0.1", "192.0.2.2", 9090));
-    // Selectors that people write never mean backends.
-    put(&mut book, &about("r", "app == 'b'", "{action: Allow, source: {selector: all()}}"));
+    // User-written selectors never match the internal network sets that hold Service backends.
+    put(&mut book, &ingress_policy("r", "app == 'b'", "{action: Allow, source: {selector: all()}}"));
     assert!(!allows(&book, "192.0.2.1", "10.0.0.2", 80));
     book.put_backends(&web, None);
     book.settle();
     assert_eq!(reaches(&book).0, [false, true, false]);
 }
 
-/// The host endpoint of a link with the address 192.0.2.10, here.
+/// Returns a rulebook with the objects in `text` and the local host endpoint `n1-eth0`, built from `spec`.
 fn with_host(spec: &str, text: &str) -> Book {
     let mut book = book(text);
     let host = object("HostEndpoint", "name: n1-eth0, labels: {role: node}", spec);
@@ -342,11 +343,11 @@ fn with_host(spec: &str, text: &str) -> Book {
 const HOST: &str = "{node: n1, interfaceName: eth0, expectedIPs: [192.0.2.10]}";
 
 #[test]
-fn a_host_endpoint_denies_what_nothing_allows() {
+fn host_endpoint_denies_by_default() {
     let book = with_host(HOST, "");
-    let told = explain(&book, "192.0.2.1", "192.0.2.10", TCP, 80);
-    let last = told.decisive.unwrap();
-    assert_eq!((told.verdict, last.rule), (Verdict::Deny, None));
+    let explanation = explain(&book, "192.0.2.1", "192.0.2.10", TCP, 80);
+    let last = explanation.decisive.unwrap();
+    assert_eq!((explanation.verdict, last.rule), (Verdict::Deny, None));
     assert_eq!(last.policy.to_string(), "HostEndpoint n1-eth0");
     let stages: BTreeSet<Stage> = book.engine().host_identities(&"n1").iter().map(|one| one.stage).collect();
     assert_eq!(stages, BTreeSet::from([Stage::Local]));
@@ -366,7 +367,7 @@ fn a_host_endpoint_denies_what_nothing_allows() {
     let profile = object("Profile", "name: web", &profile);
     let mut book = with_profiles("web", &profile);
     assert!(allows(&book, "192.0.2.1", "192.0.2.10", 80) && !allows(&book, "192.0.2.1", "192.0.2.10", 81));
-    // It has the labels of its profile, but its own win. A policy stands before all profiles.
+    // The endpoint inherits its profile's labels, but its own labels win. Policies are evaluated before profiles.
     put(&mut book, &global("p", "{selector: role == 'node' && zone == 'dmz', ingress: [{action: Pass}]}"));
     assert!(allows(&book, "192.0.2.1", "192.0.2.10", 80));
     put(&mut book, &global("p", "{selector: zone == 'dmz', ingress: []}"));
@@ -376,7 +377,7 @@ fn a_host_endpoint_denies_what_nothing_allows() {
 }
 
 #[test]
-fn a_host_endpoint_is_judged_stage_after_stage() {
+fn host_endpoint_stages_are_evaluated_in_order() {
     let early = |name: &str, key: &str, action: &str, net: &str| {
         let rule = format!("{{action: {action}, source: {{nets: [{net}]}}}}");
         global(name, &format!("{{types: [Ingress], {key}: true, applyOnForward: true, ingress: [{rule}]}}"))
@@ -389,7 +390,7 @@ fn a_host_endpoint_is_judged_stage_after_stage() {
     ];
     let book = with_host(HOST, &policies.concat());
     let allowed = [1, 2, 3, 4, 8].map(|host| allows(&book, &format!("192.0.2.{host}"), "192.0.2.10", 80));
-    assert_eq!(allowed, [false, false, true, false, true], "no rule is about answers to the first");
+    assert_eq!(allowed, [false, false, true, false, true], "no rule allows replies to 192.0.2.1");
     let of_host = book.engine().host_identities(&"n1").iter();
     let ends: BTreeMap<(Stage, bool), Judgement> = of_host
         .map(|one| {
@@ -407,27 +408,27 @@ fn a_host_endpoint_is_judged_stage_after_stage() {
         ((Stage::Untracked, true), Judgement::Undecided),
     ];
     assert_eq!(ends, BTreeMap::from(expected));
-    // Pods are asked by none of the early ones.
+    // `doNotTrack` and `preDNAT` policies do not apply to pods.
     assert!(!allows(&book, "192.0.2.1", "10.0.0.1", 80) && allows(&book, "192.0.2.8", "10.0.0.1", 80));
 }
 
 #[test]
-fn what_is_not_tracked_needs_rules_for_its_answers() {
+fn untracked_traffic_needs_rules_for_replies() {
     let raw = |protocol: &str, egress: &str| {
         let rule = format!("{{action: Allow, protocol: {protocol}, destination: {{ports: [80]}}}}");
         let spec = format!("{{doNotTrack: true, applyOnForward: true, ingress: [{rule}]{egress}}}");
         with_host(HOST, &global("raw", &spec))
     };
     let open = "[{action: Allow, protocol: TCP, source: {ports: [80]}}]";
-    let told = explain(&raw("TCP", ""), "192.0.2.1", "192.0.2.10", TCP, 80);
-    let last = told.decisive.unwrap();
-    assert_eq!((told.verdict, last.is_unanswered, last.rule), (Verdict::Deny, true, None));
+    let explanation = explain(&raw("TCP", ""), "192.0.2.1", "192.0.2.10", TCP, 80);
+    let last = explanation.decisive.unwrap();
+    assert_eq!((explanation.verdict, last.is_unanswered, last.rule), (Verdict::Deny, true, None));
     assert_eq!(last.policy.name, name("raw"));
     for (egress, expected) in [(open.to_owned(), true), (open.replace("80", "81"), false)] {
         let book = raw("TCP", &format!(", egress: {egress}"));
         assert_eq!(allows(&book, "192.0.2.1", "192.0.2.10", 80), expected, "{egress}");
     }
-    // Answers of UDP are new connections to the kernel, which other policies may allow.
+    // The kernel treats an untracked UDP request's reply as a new connection, which other policies may allow.
     let mut book = raw("UDP", "");
     let reaches = |book: &Book| explain(book, "192.0.2.1", "192.0.2.10", UDP, 80).verdict == Verdict::Allow;
     assert!(!reaches(&book));
@@ -436,10 +437,10 @@ fn what_is_not_tracked_needs_rules_for_its_answers() {
 }
 
 #[test]
-fn conditions_on_a_host_itself_go_by_its_addresses() {
+fn host_destination_conditions_match_per_address() {
     let host = "{node: n1, interfaceName: eth0, expectedIPs: [192.0.2.10, 192.0.2.11]}";
     let rule = |own: &str| format!("{{action: Allow, destination: {own}}}");
-    let mut book = with_host(host, &about("p", "role == 'node'", &rule("{nets: [192.0.2.10/32]}")));
+    let mut book = with_host(host, &ingress_policy("p", "role == 'node'", &rule("{nets: [192.0.2.10/32]}")));
     let reaches = |book: &Book| ["192.0.2.10", "192.0.2.11"].map(|to| allows(book, "192.0.2.1", to, 80));
     assert_eq!(reaches(&book), [true, false]);
     let own = |book: &Book| {
@@ -447,7 +448,7 @@ fn conditions_on_a_host_itself_go_by_its_addresses() {
         all.iter().flat_map(|one| one.own.iter().map(|(first, last, _)| (*first, *last))).collect::<Vec<_>>()
     };
     assert_eq!(own(&book), [(at("192.0.2.10"), at("192.0.2.10"))]);
-    // What it passes on to pods is told apart by who they are, as they come and go.
+    // For forwarded traffic, the destination selector matches pods, so the host's identities must follow pod changes.
     let to_b = rule("{selector: app == 'b'}");
     let spec = format!("{{selector: role == 'node', applyOnForward: true, ingress: [{to_b}]}}");
     put(&mut book, &global("p", &spec));
@@ -456,12 +457,12 @@ fn conditions_on_a_host_itself_go_by_its_addresses() {
     assert!(changes.endpoints.contains("n1") && own(&book).contains(&(at("10.0.0.3"), at("10.0.0.3"))));
 }
 
-/// As in Calico, also where a rule says where an end is not.
+/// As in Calico, this also holds for `notNets`.
 #[test]
-fn a_rule_with_ranges_of_one_family_says_nothing_of_the_other() {
+fn cidrs_of_one_family_disable_a_rule_for_the_other() {
     let reaches = |source: &str| {
         let rule = format!("{{action: Allow, source: {source}}}");
-        let mut book = book(&about("p", "has(app)", &rule));
+        let mut book = book(&ingress_policy("p", "has(app)", &rule));
         book.set_endpoint(&"c", Some(pod("c", "fd00::1", true)));
         let pairs = [("203.0.113.1", "10.0.0.1"), ("2001:db8::1", "fd00::1")];
         pairs.map(|(from, to)| allows(&book, from, to, 80))
@@ -473,13 +474,13 @@ fn a_rule_with_ranges_of_one_family_says_nothing_of_the_other() {
 }
 
 #[test]
-fn traits_samples_and_traffic_stand_for_all() {
+fn address_and_port_samples_cover_all_classes() {
     let source = "{nets: [192.0.2.0/24], notNets: [192.0.2.64/26]}";
     let ports = "{ports: ['80:90', 85, web]}";
     let allow = format!("{{action: Allow, protocol: TCP, source: {source}, destination: {ports}}}");
     let rules = format!("{allow}, {{action: Deny, protocol: ICMP, icmp: {{type: 13}}}}");
     let set = network_set("s", "{role: s}", "[203.0.113.0/24, 'fd00::/8']");
-    let book = book(&[about("p", "app == 'a'", &rules), set].concat());
+    let book = book(&[ingress_policy("p", "app == 'a'", &rules), set].concat());
     let same = |one: &str, other: &str| book.traits(at(one)) == book.traits(at(other));
     for (one, other, expected) in [
         ("192.0.2.1", "192.0.2.63", true),
@@ -512,7 +513,7 @@ fn traits_samples_and_traffic_stand_for_all() {
 }
 
 #[test]
-fn rules_of_cluster_policies_that_are_not_understood_fail_closed() {
+fn unsupported_cluster_policy_rules_fail_closed() {
     let policy = |action: &str| {
         let rules = json!([
             {"action": action, "from": [{}]},
@@ -522,7 +523,7 @@ fn rules_of_cluster_policies_that_are_not_understood_fail_closed() {
         let (version, kind) = ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy");
         json!({"apiVersion": version, "kind": kind, "metadata": {"name": "c"}, "spec": spec}).to_string()
     };
-    let told = |action: &str| {
+    let deciding_rule = |action: &str| {
         let mut book = book(&global("deny", "{ingress: [{action: Deny}]}"));
         let kind = PolicyObjectKind::ClusterNetworkPolicy;
         let object = PolicyObject::from_stored(kind, policy(action).as_bytes()).unwrap();
@@ -533,9 +534,9 @@ fn rules_of_cluster_policies_that_are_not_understood_fail_closed() {
         let decisive = explain(&book, "10.0.0.2", "10.0.0.1", TCP, 80).decisive.unwrap();
         (decisive.policy.name.to_string(), decisive.rule, decisive.action.unwrap())
     };
-    assert_eq!(told("Accept"), ("c".into(), Some(1), Action::Allow));
-    assert_eq!(told("Deny"), ("c".into(), Some(0), Action::Deny));
-    assert_eq!(told("Pass"), ("c".into(), Some(0), Action::Deny));
+    assert_eq!(deciding_rule("Accept"), ("c".into(), Some(1), Action::Allow));
+    assert_eq!(deciding_rule("Deny"), ("c".into(), Some(0), Action::Deny));
+    assert_eq!(deciding_rule("Pass"), ("c".into(), Some(0), Action::Deny));
 }
 
 #[test]

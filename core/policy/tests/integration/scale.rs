@@ -1,4 +1,4 @@
-//! What the engine costs with many policies and endpoints; `cargo xtask bench` measures it with more.
+//! Checks the cost of updates with many policies and endpoints. `cargo xtask bench` measures larger sizes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,14 +9,14 @@ use tartan_oracle::crowd::{endpoint, filled};
 use tartan_policy::Rulebook;
 
 #[test]
-fn one_endpoint_meets_few_selectors_among_thousands_that_share_a_label() {
+fn adding_an_endpoint_is_fast_with_thousands_of_selectors() {
     let mut engine = filled(1000, 5000);
     let start = Instant::now();
     for number in 1000..1100 {
         engine.set_endpoint(&number, Some(endpoint(number, false)));
     }
     let each = start.elapsed() / 100;
-    // Looking at all of them takes some milliseconds.
+    // Testing all 5,000 selectors would take several milliseconds.
     assert!(each < Duration::from_millis(1), "{each:?}");
 }
 
@@ -27,10 +27,10 @@ fn put(book: &mut Rulebook<u32>, kind: PolicyObjectKind, name: &str, labels: &Va
     book.put(kind, &object.name(), Some(Arc::new(object)));
 }
 
-/// 1,000 policies in 20 tiers, and 200 network sets of 1,000 ranges. Each tier asks for 10 of them, in one rule for all
-/// pods.
+/// Uses 1,000 policies in 20 tiers, and 200 network sets with 1,000 ranges each. Each tier refers to 10 of the sets,
+/// and every policy has one rule and selects all pods.
 #[test]
-fn one_range_more_changes_one_set_among_many() {
+fn adding_a_range_changes_only_one_address_set() {
     let set = |book: &mut Rulebook<u32>, number: u32, ranges: u32| {
         let nets: Vec<String> =
             (0..ranges).map(|at| format!("{}.{}.{}.0/25", 20 + number, at / 250, at % 250)).collect();

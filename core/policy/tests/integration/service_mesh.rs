@@ -1,4 +1,5 @@
-//! Rules about calls, one by one: who asks about them, what is left to ask, and what is told of them.
+//! Tests the service mesh features one by one: HTTP rules, client certificates, Istio's policies, waypoints and the
+//! related warnings.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +23,7 @@ const FRONTEND: &str = "10.0.0.2";
 const GATEWAY: &str = "10.0.0.3";
 const OUTSIDE: &str = "192.0.2.1";
 
-/// A pod of `shop` that runs as the account of its own name.
+/// Returns a local pod in the namespace `shop`. Its service account has the same name as the pod.
 fn pod(name: &str, address: &str, labels: &[(&str, &str)]) -> Endpoint {
     let own = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
     let own: BTreeMap<String, String> = own.chain([("app".to_owned(), name.to_owned())]).collect();
@@ -47,7 +48,8 @@ fn put(book: &mut Book, text: &str) {
     book.settle();
 }
 
-/// `web` with a proxy, `frontend`, and these objects, in a service mesh.
+/// Returns a rulebook with the service mesh enabled, the objects in `text`, and the pods `web` (with a proxy) and
+/// `frontend`.
 fn book(text: &str) -> Book {
     let mut book = Book::default();
     book.set_service_mesh(true);
@@ -58,19 +60,19 @@ fn book(text: &str) -> Book {
     book
 }
 
-fn calicos(name: &str, spec: &str) -> String {
+fn calico_policy(name: &str, spec: &str) -> String {
     let head = "---\napiVersion: projectcalico.org/v3\nkind: NetworkPolicy\n";
     format!("{head}metadata: {{name: {name}, namespace: shop}}\nspec: {spec}\n")
 }
 
-fn istios(name: &str, spec: &str) -> String {
+fn istio_policy(name: &str, spec: &str) -> String {
     let head = "---\napiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\n";
     format!("{head}metadata: {{name: {name}, namespace: shop}}\nspec: {spec}\n")
 }
 
-/// Rules for what `web` receives.
+/// Returns the YAML of a Calico policy with these ingress rules for `web`.
 fn to_web(rules: &str) -> String {
-    calicos("web", &format!("{{selector: app == 'web', ingress: [{rules}]}}"))
+    calico_policy("web", &format!("{{selector: app == 'web', ingress: [{rules}]}}"))
 }
 
 const GET_API: &str = "{action: Allow, http: {methods: [GET], paths: [{prefix: /api}]}}";
@@ -99,7 +101,7 @@ fn explained(book: &Book, client: &str) -> (Verdict, Vec<String>) {
 }
 
 #[test]
-fn few_rules_are_left_to_ask() {
+fn proxy_gets_only_the_rules_that_depend_on_requests() {
     let rules = format!("{{action: Deny, source: {{nets: [192.0.2.0/24]}}}}, {GET_API}");
     let book = book(&to_web(&rules));
     let calls = book.calls(&flow(FRONTEND, 8080), &Certificate::None);
@@ -112,29 +114,30 @@ fn few_rules_are_left_to_ask() {
     };
     let policy = "NetworkPolicy shop/web".to_owned();
     assert_eq!(by("GET /api"), (policy.clone(), Some(1)));
-    assert_eq!(by("POST /api"), (policy, None), "the end of the tier");
+    assert_eq!(by("POST /api"), (policy, None), "the tier's default action decides");
     assert_eq!(explained(&book, FRONTEND), (Verdict::Allow, vec!["GET /api/**".to_owned()]));
     assert_eq!(explained(&book, OUTSIDE), (Verdict::Deny, Vec::new()));
     assert_eq!(Calls::default().judge(&call("GET /")), (Verdict::Allow, None));
 }
 
-/// Istio's policies that deny are asked last, and those that are about somebody else decide nothing.
+/// Istio's DENY policies are evaluated after its ALLOW policies. One that does not match the client must not be
+/// reported as deciding.
 #[test]
-fn who_decides_is_a_rule_that_fits() {
-    let deny = istios("deny-x", "{action: DENY, rules: [{from: [{source: {namespaces: [other]}}]}]}");
+fn deciding_rule_is_one_that_matches() {
+    let deny = istio_policy("deny-x", "{action: DENY, rules: [{from: [{source: {namespaces: [other]}}]}]}");
     let by = |text: &str| {
-        let told = book(text).explain(&flow(FRONTEND, 8080));
-        assert_eq!(told.verdict, Verdict::Allow);
-        told.decisive.map(|step| step.policy.name.to_string())
+        let explanation = book(text).explain(&flow(FRONTEND, 8080));
+        assert_eq!(explanation.verdict, Verdict::Allow);
+        explanation.decisive.map(|step| step.policy.name.to_string())
     };
     assert_eq!(by(&deny), None);
-    let allow = istios("some", "{action: ALLOW, rules: [{from: [{source: {namespaces: [shop]}}]}]}");
+    let allow = istio_policy("some", "{action: ALLOW, rules: [{from: [{source: {namespaces: [shop]}}]}]}");
     assert_eq!(by(&(deny.clone() + &allow)), Some("some".to_owned()));
     assert_eq!(by(&(deny + &to_web("{action: Allow}"))), Some("web".to_owned()));
 }
 
 #[test]
-fn a_rule_for_all_calls_leaves_nothing_to_say() {
+fn rule_allowing_all_requests_lists_no_restrictions() {
     let texts = |rules: &str| {
         let book = book(&to_web(rules));
         book.calls(&flow(FRONTEND, 8080), &Certificate::None).texts()
@@ -145,7 +148,7 @@ fn a_rule_for_all_calls_leaves_nothing_to_say() {
 }
 
 #[test]
-fn calls_of_two_servers_have_to_be_allowed_by_both() {
+fn merged_request_rules_must_both_allow() {
     let [mut one, other] = [GET_API, "{action: Allow, http: {methods: [GET, POST]}}"].map(|rule| {
         let book = book(&to_web(rule));
         book.calls(&flow(FRONTEND, 8080), &Certificate::None)
@@ -157,65 +160,74 @@ fn calls_of_two_servers_have_to_be_allowed_by_both() {
 }
 
 #[test]
-fn without_a_proxy_or_a_mesh_nothing_is_let_in() {
+fn http_rule_allows_nothing_without_a_proxy_or_a_mesh() {
     let policy = to_web(GET_API);
     let id = PolicyId::of(PolicyObjectKind::CalicoNetworkPolicy, &"shop/web".parse().unwrap());
-    let told = |unasked: &[&str]| {
+    let warning = |unasked: &[&str]| {
         let unasked = unasked.iter().map(|pod| (*pod).to_owned()).collect();
         Remark::AsksCalls { policy: id.clone(), rules: 1, unasked }
     };
     let mut book = book(&policy);
-    assert_eq!(book.remarks(), [told(&[])]);
+    assert_eq!(book.remarks(), [warning(&[])]);
     book.set_service_mesh(false);
     book.settle();
-    assert_eq!((explained(&book, FRONTEND).0, book.remarks()), (Verdict::Deny, vec![told(&["shop/web"])]));
+    assert_eq!((explained(&book, FRONTEND).0, book.remarks()), (Verdict::Deny, vec![warning(&["shop/web"])]));
     book.set_service_mesh(true);
     book.settle();
     assert_eq!(explained(&book, FRONTEND).0, Verdict::Allow);
     book.set_endpoint(&"web", Some(pod("web", WEB, &[])));
-    assert_eq!((explained(&book, FRONTEND).0, book.remarks()), (Verdict::Deny, vec![told(&["shop/web"])]));
+    assert_eq!((explained(&book, FRONTEND).0, book.remarks()), (Verdict::Deny, vec![warning(&["shop/web"])]));
 }
 
 #[test]
-fn strangers_are_known_by_their_certificates() {
+fn external_clients_are_identified_by_certificate() {
     let rule = "{action: Allow, source: {serviceAccounts: {names: [frontend]}}}";
     let mut book = book(&to_web(rule));
-    let asked = "certificate of (projectcalico.org/namespace == \"shop\" && \
+    let condition = "certificate of (projectcalico.org/namespace == \"shop\" && \
                  projectcalico.org/serviceaccount in {\"frontend\"})";
-    assert_eq!(explained(&book, OUTSIDE), (Verdict::Allow, vec![asked.to_owned()]));
+    assert_eq!(explained(&book, OUTSIDE), (Verdict::Allow, vec![condition.to_owned()]));
     assert_eq!(explained(&book, FRONTEND), (Verdict::Allow, Vec::new()));
-    assert_eq!(explained(&book, GATEWAY).0, Verdict::Deny, "an address of pods");
-    let may = |book: &Book, client: &str, certificate: &Certificate| {
+    assert_eq!(explained(&book, GATEWAY).0, Verdict::Deny, "the address is in the pod pool");
+    let is_allowed = |book: &Book, client: &str, certificate: &Certificate| {
         allows(&book.calls(&flow(client, 8080), certificate), "GET /")
     };
-    assert!(may(&book, OUTSIDE, &of("shop/frontend")) && !may(&book, OUTSIDE, &of("jobs/frontend")));
-    assert!(!may(&book, OUTSIDE, &Certificate::None) && !may(&book, GATEWAY, &of("shop/frontend")));
-    // A node's own address among those of pods.
+    assert!(
+        is_allowed(&book, OUTSIDE, &of("shop/frontend")) && !is_allowed(&book, OUTSIDE, &of("jobs/frontend"))
+    );
+    assert!(
+        !is_allowed(&book, OUTSIDE, &Certificate::None) && !is_allowed(&book, GATEWAY, &of("shop/frontend"))
+    );
+    // A node's address inside the pod pool may be identified by a certificate.
     book.set_pools(&["10.0.0.0/8".parse().unwrap()], &[GATEWAY.parse().unwrap()]);
-    assert!(may(&book, GATEWAY, &of("shop/frontend")) && !may(&book, GATEWAY, &Certificate::None));
+    assert!(
+        is_allowed(&book, GATEWAY, &of("shop/frontend")) && !is_allowed(&book, GATEWAY, &Certificate::None)
+    );
 }
 
-/// The kernel must not decide what either the next tier or another rule may allow.
+/// The kernel cannot see whether the Pass rule matches. It must accept the connection if either the next rule or the
+/// next tier may allow it.
 #[test]
-fn a_rule_that_may_pass_leaves_both_ways_open() {
+fn kernel_accepts_if_either_outcome_of_a_pass_rule_allows() {
     let accounts = "source: {serviceAccounts: {names: [frontend]}}";
     let first = format!(
         "{{tier: first, selector: app == 'web', ingress: [{{action: Pass, {accounts}}}, {{action: Allow}}]}}"
     );
     let tier = "---\napiVersion: projectcalico.org/v3\nkind: Tier\n\
                 metadata: {name: first}\nspec: {order: 1}\n";
-    let book = book(&[tier, &calicos("first", &first), &to_web("{action: Deny}")].concat());
-    let may = |certificate: &Certificate| allows(&book.calls(&flow(OUTSIDE, 8080), certificate), "GET /");
-    assert!(may(&Certificate::None) && !may(&of("shop/frontend")));
+    let book = book(&[tier, &calico_policy("first", &first), &to_web("{action: Deny}")].concat());
+    let is_allowed =
+        |certificate: &Certificate| allows(&book.calls(&flow(OUTSIDE, 8080), certificate), "GET /");
+    assert!(is_allowed(&Certificate::None) && !is_allowed(&of("shop/frontend")));
     assert_eq!(explained(&book, OUTSIDE).0, Verdict::Allow);
     assert_eq!(explained(&book, FRONTEND).0, Verdict::Deny);
 }
 
 #[test]
-fn istios_policies_are_a_gate_of_their_own() {
+fn istio_and_network_policies_must_both_allow() {
     let from = "from: [{source: {principals: [cluster.local/ns/shop/sa/frontend]}}]";
-    let allow = istios("a", &format!("{{rules: [{{{from}, to: [{{operation: {{methods: [GET]}}}}]}}]}}"));
-    let deny = istios("b", "{action: DENY, rules: [{to: [{operation: {paths: [/admin*]}}]}]}");
+    let allow =
+        istio_policy("a", &format!("{{rules: [{{{from}, to: [{{operation: {{methods: [GET]}}}}]}}]}}"));
+    let deny = istio_policy("b", "{action: DENY, rules: [{to: [{operation: {paths: [/admin*]}}]}]}");
     let mut book = book(&[&allow, &deny, &to_web(GET_API)].map(String::as_str).concat());
     let calls = |book: &Book| book.calls(&flow(FRONTEND, 8080), &Certificate::None);
     assert!(allows(&calls(&book), "GET /api") && !allows(&calls(&book), "GET /"));
@@ -223,19 +235,19 @@ fn istios_policies_are_a_gate_of_their_own() {
     put(&mut book, &to_web("{action: Allow}"));
     let calls = calls(&book);
     assert!(allows(&calls, "GET /") && !allows(&calls, "GET /admin/x") && !allows(&calls, "POST /"));
-    assert!(!allows(&calls, "GET /%zz"), "nobody knows that it is not for /admin");
-    // Another one runs as another account.
+    assert!(!allows(&calls, "GET /%zz"), "an undecodable path fails closed");
+    // A pod with a different service account is denied.
     book.set_endpoint(&"batch", Some(pod("batch", GATEWAY, &[])));
     assert_eq!(explained(&book, GATEWAY).0, Verdict::Deny);
     let udp = Flow { protocol: 17, ..flow(GATEWAY, 8080) };
-    assert_eq!(book.explain(&udp).verdict, Verdict::Allow, "Istio judges TCP");
+    assert_eq!(book.explain(&udp).verdict, Verdict::Allow, "Istio's policies apply only to TCP");
 }
 
 #[test]
-fn what_only_istio_sees_is_left_to_its_proxy() {
+fn istio_only_conditions_are_left_to_istios_proxy() {
     let when = "when: [{key: 'request.headers[x-user]', values: [admin]}]";
     let book = |proxy: &str, action: &str| {
-        let mut book = book(&istios("a", &format!("{{action: {action}, rules: [{{{when}}}]}}")));
+        let mut book = book(&istio_policy("a", &format!("{{action: {action}, rules: [{{{when}}}]}}")));
         book.set_endpoint(&"web", Some(pod("web", WEB, &[(PROXY_LABEL, proxy)])));
         book
     };
@@ -252,7 +264,7 @@ fn what_only_istio_sees_is_left_to_its_proxy() {
 }
 
 #[test]
-fn nobody_goes_around_a_waypoint() {
+fn clients_cannot_bypass_a_waypoint() {
     let (managed, controller) = MANAGED;
     let mut book = book(&to_web(GET_API));
     book.set_endpoint(&"web", Some(pod("web", WEB, &[])));
@@ -268,21 +280,21 @@ fn nobody_goes_around_a_waypoint() {
     assert_eq!(tunnel(&book, GATEWAY).verdict, Verdict::Allow);
     let refused = tunnel(&book, FRONTEND);
     assert_eq!((refused.verdict, refused.decisive.unwrap().policy.kind), (Verdict::Deny, Kind::Waypoint));
-    // The waypoint asks about what it forwards.
+    // The waypoint checks the requests that it forwards.
     let calls = book.calls(&flow(FRONTEND, 8080), &Certificate::None);
     assert!(allows(&calls, "GET /api") && !allows(&calls, "GET /"));
-    // Without rules about calls the port is like others.
+    // Without HTTP rules, the tunnel port is treated like any other port.
     put(&mut book, &to_web("{action: Allow}"));
     assert_eq!(tunnel(&book, FRONTEND).verdict, Verdict::Allow);
 }
 
-/// It has judged calls by them, and comes with its own address.
+/// The waypoint has already enforced Istio's policies, and it connects from its own address instead of the client's.
 #[test]
-fn istios_policies_do_not_keep_the_waypoint_off() {
+fn istio_policies_do_not_block_the_waypoint() {
     let (managed, controller) = MANAGED;
     let policy = |name: &str, action: &str, key: &str| {
         let source = format!("{{source: {{{key}: [cluster.local/ns/shop/sa/frontend]}}}}");
-        istios(name, &format!("{{action: {action}, rules: [{{from: [{source}]}}]}}"))
+        istio_policy(name, &format!("{{action: {action}, rules: [{{from: [{source}]}}]}}"))
     };
     let mut book = book(&[policy("a", "ALLOW", "principals"), policy("b", "DENY", "notPrincipals")].concat());
     book.set_endpoint(&"web", Some(pod("web", WEB, &[(USE_WAYPOINT, "w")])));
@@ -292,13 +304,13 @@ fn istios_policies_do_not_keep_the_waypoint_off() {
     book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[(managed, controller), (GATEWAY_NAME, "w")])));
     assert!(reaches(&book, 15008) && !reaches(&book, 8080));
     put(&mut book, &to_web("{action: Deny}"));
-    assert!(!reaches(&book, 15008), "both gates have to agree");
+    assert!(!reaches(&book, 15008), "Calico's policy must allow it too");
 }
 
 #[test]
-fn istios_policies_without_targets_are_not_about_waypoints() {
+fn istio_policies_without_target_refs_skip_waypoints() {
     let (managed, controller) = MANAGED;
-    let mut book = book(&istios("nothing", "{}"));
+    let mut book = book(&istio_policy("nothing", "{}"));
     let mut is_reached = |labels: &[(&str, &str)]| {
         book.set_endpoint(&"w", Some(pod("w", GATEWAY, labels)));
         let to_gateway = Flow { server: GATEWAY.parse().unwrap(), ..flow(FRONTEND, 15008) };
@@ -308,12 +320,12 @@ fn istios_policies_without_targets_are_not_about_waypoints() {
     assert!(is_reached(&[(managed, controller), (GATEWAY_NAME, "w")]));
 }
 
-/// The namespace may be part of the mesh.
+/// A pod can opt out even if its namespace is part of the mesh.
 #[test]
-fn istios_policies_for_the_mesh_are_not_about_pods_that_stay_out() {
+fn mesh_wide_policies_skip_pods_that_opt_out() {
     const MODE: &str = "istio.io/dataplane-mode";
     const INJECT: &str = "sidecar.istio.io/inject";
-    let mut book = book(&istios("nothing", "{}").replace("shop", "istio-system"));
+    let mut book = book(&istio_policy("nothing", "{}").replace("shop", "istio-system"));
     let shop: Name = "shop".parse().unwrap();
     for (of_namespace, own, expected) in [
         ((MODE, "ambient"), (MODE, "none"), Verdict::Allow),
@@ -329,10 +341,10 @@ fn istios_policies_for_the_mesh_are_not_about_pods_that_stay_out() {
     }
 }
 
-/// istiod has the label of its revision, and no proxy.
+/// istiod has the revision label but no proxy.
 #[test]
-fn istios_policies_for_the_mesh_are_not_about_its_control_plane() {
-    let mut book = book(&istios("nothing", "{}").replace("shop", "istio-system"));
+fn mesh_wide_policies_skip_the_control_plane() {
+    let mut book = book(&istio_policy("nothing", "{}").replace("shop", "istio-system"));
     let revision = ("istio.io/rev", "default");
     book.set_endpoint(&"web", Some(pod("web", WEB, &[revision])));
     assert_eq!(book.explain(&flow(FRONTEND, 15012)).verdict, Verdict::Deny);
@@ -341,9 +353,9 @@ fn istios_policies_for_the_mesh_are_not_about_its_control_plane() {
 }
 
 #[test]
-fn istios_policies_leave_the_ports_of_its_proxy_open() {
+fn istio_policies_leave_the_sidecar_ports_open() {
     for spec in ["{}", "{action: DENY, rules: [{}]}"] {
-        let mut book = book(&istios("a", spec));
+        let mut book = book(&istio_policy("a", spec));
         let open = |book: &Book| {
             [15020, 15021, 15090, 15022]
                 .map(|port| book.explain(&flow(FRONTEND, port)).verdict == Verdict::Allow)
@@ -356,24 +368,25 @@ fn istios_policies_leave_the_ports_of_its_proxy_open() {
     }
 }
 
-/// In ambient mode connections to all ports arrive at one, behind which ztunnel tells them apart.
+/// In ambient mode, connections to all ports arrive on the HBONE port, and ztunnel then enforces the port conditions.
 #[test]
-fn istios_rules_about_ports_leave_tunnels_open() {
+fn istio_port_rules_leave_the_hbone_port_open() {
     for (action, ports) in [("ALLOW", "ports"), ("DENY", "notPorts")] {
         let rule = format!("{{to: [{{operation: {{{ports}: ['8080']}}}}]}}");
-        let book = book(&istios("a", &format!("{{action: {action}, rules: [{rule}]}}")));
+        let book = book(&istio_policy("a", &format!("{{action: {action}, rules: [{rule}]}}")));
         let is_reached = |port: u16| book.explain(&flow(FRONTEND, port)).verdict == Verdict::Allow;
         assert_eq!([8080, 8081, 15008].map(is_reached), [true, false, true], "{action}");
     }
 }
 
-/// ztunnel does not know policies with `targetRefs`: nobody would judge a tunnel that goes past the waypoint.
+/// ztunnel ignores policies with `targetRefs`, so nothing would enforce this policy on a tunnel that bypasses the
+/// waypoint.
 #[test]
-fn a_waypoints_deny_of_all_other_ports_leaves_tunnels_open_to_it_alone() {
+fn deny_with_target_refs_and_not_ports_admits_only_the_waypoints_tunnels() {
     let (managed, controller) = MANAGED;
     let spec = "{targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: w}], action: DENY, \
         rules: [{to: [{operation: {notPorts: ['8080']}}]}]}";
-    let mut book = book(&istios("a", spec));
+    let mut book = book(&istio_policy("a", spec));
     book.set_endpoint(&"web", Some(pod("web", WEB, &[(USE_WAYPOINT, "w")])));
     book.set_endpoint(&"w", Some(pod("w", GATEWAY, &[(managed, controller), (GATEWAY_NAME, "w")])));
     let reaches = |client: &str| book.explain(&flow(client, 15008)).verdict == Verdict::Allow;
@@ -381,37 +394,37 @@ fn a_waypoints_deny_of_all_other_ports_leaves_tunnels_open_to_it_alone() {
 }
 
 #[test]
-fn a_service_stands_for_the_pods_behind_it() {
+fn service_address_resolves_to_one_backend_per_class() {
     let spec = "{clusterIP: 10.96.0.7, selector: {tier: web}, ports: [{port: 80, targetPort: http}]}";
     let head = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: shop}";
     let mut book = book(&to_web(GET_API));
     let address = |text: &str| text.parse::<SocketAddr>().unwrap();
     assert_eq!(book.behind(address("10.96.0.7:80")), None);
     put(&mut book, &format!("{head}\nspec: {spec}\n"));
-    assert_eq!(book.behind(address("10.96.0.7:80")), None, "nobody is behind it");
+    assert_eq!(book.behind(address("10.96.0.7:80")), None, "the Service has no backends");
     for (key, name, number) in [("web", "web", 1), ("web2", "web", 4), ("other", "other", 5)] {
         let at = format!("10.0.0.{number}");
         book.set_endpoint(&key, Some(pod(name, &at, &[(PROXY_LABEL, "envoy"), ("tier", "web")])));
     }
     let behind = book.behind(address("10.96.0.7:80")).unwrap();
-    assert_eq!(behind.len(), 2, "policies tell two apart: {behind:?}");
+    assert_eq!(behind.len(), 2, "the policies distinguish two classes: {behind:?}");
     assert!(behind.iter().all(|server| server.port() == 8080) && behind.contains(&address("10.0.0.5:8080")));
     assert_eq!(book.behind(address("10.96.0.7:81")), None);
 }
 
 #[test]
-fn whose_answers_no_longer_hold_is_known() {
+fn changes_invalidate_cached_proxy_answers() {
     let mut book = book(&to_web(GET_API));
     assert_eq!(book.take_touched(), Touched::All);
     assert!(book.take_touched().is_empty());
     put(&mut book, &to_web(GET_API));
-    assert!(book.take_touched().is_empty(), "it says the same");
+    assert!(book.take_touched().is_empty(), "the policy is unchanged");
     let moved = pod("frontend", GATEWAY, &[]);
     book.set_endpoint(&"frontend", Some(moved.clone()));
     book.set_endpoint(&"frontend", Some(moved));
     let both: Vec<IpAddr> = [FRONTEND, GATEWAY].map(|address| address.parse().unwrap()).into();
     assert_eq!(book.take_touched(), Touched::Addresses(both.into_iter().collect()));
-    // The kernel's rows stay as they are.
+    // Changing only an HTTP condition leaves the kernel's rules unchanged, but invalidates all cached answers.
     let post = GET_API.replace("GET", "POST");
     for object in parse("test.yaml", &to_web(&post)).unwrap() {
         let Object::Policy(object) = object else { panic!("{object:?}") };

@@ -1,4 +1,5 @@
-//! What an engine comes to, as the kernel's tables hold it, kept up to date only by what it says has changed.
+//! A model of the kernel's policy tables. It is updated only from the changes that the engine reports, so a change that
+//! the engine fails to report makes a test fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,22 +15,22 @@ use tartan_policy::{
     explain, host_endpoint,
 };
 
-/// Endpoints by their place in the cluster: among pods, or among objects.
+/// Identifies a pod by its index in `Cluster::pods`, or a host endpoint by its index in `Cluster::objects`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Who {
+pub(crate) enum EndpointKey {
     Pod(usize),
     Host(usize),
 }
 
-pub(crate) type Book = Rulebook<Who>;
+pub(crate) type Book = Rulebook<EndpointKey>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tables {
-    judged: BTreeMap<(IpAddr, Direction), IdentityId>,
-    far: BTreeMap<IpAddr, IdentityId>,
-    by_pod: BTreeMap<Who, Vec<(IpAddr, Direction)>>,
-    here: BTreeMap<Who, BTreeSet<IpAddr>>,
-    hosts: BTreeMap<Who, (Vec<IpAddr>, Vec<HostIdentity>)>,
+    local_identities: BTreeMap<(IpAddr, Direction), IdentityId>,
+    remote_identities: BTreeMap<IpAddr, IdentityId>,
+    by_pod: BTreeMap<EndpointKey, Vec<(IpAddr, Direction)>>,
+    local_addresses: BTreeMap<EndpointKey, BTreeSet<IpAddr>>,
+    hosts: BTreeMap<EndpointKey, (Vec<IpAddr>, Vec<HostIdentity>)>,
     identities: BTreeMap<IdentityId, Identity>,
     peer_sets: BTreeMap<PeerSetId, PeerSet>,
     members: BTreeMap<(PeerSetId, IpAddr), Judgement>,
@@ -47,43 +48,44 @@ struct PeerSet {
 }
 
 impl Tables {
-    /// Of everything there is.
+    /// Builds the tables from the engine's complete state.
     pub(crate) fn of(book: &Book) -> Tables {
         let mut tables = Tables::default();
-        tables.take(book, &book.engine().everything());
+        tables.apply_changes(book, &book.engine().everything());
         tables
     }
 
-    /// Looks at what has changed, and at nothing else.
-    pub(crate) fn take(&mut self, book: &Book, changes: &Changes<Who>) {
+    /// Updates only the entries that `changes` lists.
+    pub(crate) fn apply_changes(&mut self, book: &Book, changes: &Changes<EndpointKey>) {
         let engine = book.engine();
-        for who in &changes.endpoints {
-            for key in self.by_pod.remove(who).unwrap_or_default() {
-                self.judged.remove(&key);
+        for endpoint_key in &changes.endpoints {
+            for key in self.by_pod.remove(endpoint_key).unwrap_or_default() {
+                self.local_identities.remove(&key);
             }
-            let endpoint = engine.endpoint(who).filter(|endpoint| endpoint.local);
+            let endpoint = engine.endpoint(endpoint_key).filter(|endpoint| endpoint.local);
             let addresses = endpoint.map(|endpoint| endpoint.addresses.clone());
-            if matches!(who, Who::Host(_)) {
-                let host = addresses.map(|addresses| (addresses, engine.host_identities(who).to_vec()));
-                put(&mut self.hosts, *who, host);
+            if matches!(endpoint_key, EndpointKey::Host(_)) {
+                let host =
+                    addresses.map(|addresses| (addresses, engine.host_identities(endpoint_key).to_vec()));
+                put(&mut self.hosts, *endpoint_key, host);
                 continue;
             }
-            put(&mut self.here, *who, addresses.clone().map(BTreeSet::from_iter));
+            put(&mut self.local_addresses, *endpoint_key, addresses.clone().map(BTreeSet::from_iter));
             let mut mine = Vec::new();
-            for (direction, id) in Direction::ALL.into_iter().zip(engine.identities_of(who)) {
+            for (direction, id) in Direction::ALL.into_iter().zip(engine.identities_of(endpoint_key)) {
                 for address in addresses.iter().flatten() {
                     if let Some(id) = id {
-                        self.judged.insert((*address, direction), id);
+                        self.local_identities.insert((*address, direction), id);
                         mine.push((*address, direction));
                     }
                 }
             }
             if !mine.is_empty() {
-                self.by_pod.insert(*who, mine);
+                self.by_pod.insert(*endpoint_key, mine);
             }
         }
         for address in &changes.remote_pods {
-            put(&mut self.far, *address, engine.remote_identities(*address)[0]);
+            put(&mut self.remote_identities, *address, engine.remote_identities(*address)[0]);
         }
         for id in &changes.identities {
             put(&mut self.identities, *id, engine.identity(*id).cloned());
@@ -107,7 +109,7 @@ impl Tables {
         }
     }
 
-    /// As the kernel judges.
+    /// Evaluates a flow as the kernel would, and returns true if it is allowed.
     pub(crate) fn allows(&self, flow: &Flow) -> bool {
         flow.from == flow.to
             || self.side(Direction::Egress, flow.from, flow.to, flow)
@@ -115,16 +117,17 @@ impl Tables {
     }
 
     fn side(&self, direction: Direction, mine: IpAddr, other: IpAddr, flow: &Flow) -> bool {
-        let far = self.far.get(&mine).filter(|_| direction == Direction::Ingress);
-        let near = self.judged.get(&(mine, direction));
-        assert!(near.is_none() || far.is_none(), "{mine} is here and elsewhere");
-        let allows = |id| self.ask(id, direction, Stage::Local, other, flow) == Judgement::Allow;
+        let remote = self.remote_identities.get(&mine).filter(|_| direction == Direction::Ingress);
+        let local = self.local_identities.get(&(mine, direction));
+        assert!(local.is_none() || remote.is_none(), "{mine} is both local and remote");
+        let allows =
+            |id| self.evaluate_identity(id, direction, Stage::Local, other, flow) == Judgement::Allow;
         let mut hosts = self.hosts.values().filter(|(addresses, _)| addresses.contains(&mine));
-        near.or(far).copied().is_none_or(allows)
+        local.or(remote).copied().is_none_or(allows)
             && hosts.all(|(_, identities)| self.host_allows(identities, direction, mine, other, flow))
     }
 
-    /// At a node itself, stage after stage until one decides.
+    /// Evaluates traffic to or from the node itself, stage by stage, until one stage decides.
     fn host_allows(
         &self,
         identities: &[HostIdentity],
@@ -134,20 +137,20 @@ impl Tables {
         flow: &Flow,
     ) -> bool {
         for stage in [Stage::Untracked, Stage::BeforeDnat, Stage::Local] {
-            let is_asked = |one: &&HostIdentity| one.stage == stage && one.direction == direction;
-            let Some(host) = identities.iter().find(is_asked) else { continue };
+            let applies = |one: &&HostIdentity| one.stage == stage && one.direction == direction;
+            let Some(host) = identities.iter().find(applies) else { continue };
             let own = host.own.iter().find(|(first, last, _)| is_within((*first, *last), mine));
             let id = own.map_or(host.otherwise, |(_, _, id)| *id);
-            match self.ask(id, direction, stage, other, flow) {
+            match self.evaluate_identity(id, direction, stage, other, flow) {
                 Judgement::Allow => return true,
                 Judgement::Deny => return false,
                 Judgement::Undecided => assert_ne!(stage, Stage::Local),
             }
         }
-        panic!("a host endpoint is always judged");
+        panic!("the local stage always decides for a host endpoint");
     }
 
-    fn ask(
+    fn evaluate_identity(
         &self,
         id: IdentityId,
         direction: Direction,
@@ -157,7 +160,7 @@ impl Tables {
     ) -> Judgement {
         let identity = self.identities.get(&id).unwrap();
         assert_eq!((identity.direction, identity.stage), (direction, stage));
-        if identity.is_remote && !self.here.values().flatten().any(|here| *here == other) {
+        if identity.is_remote && !self.local_addresses.values().flatten().any(|address| *address == other) {
             return Judgement::Allow;
         }
         let fits = |class: &&PortClass| {
@@ -171,11 +174,11 @@ impl Tables {
         let set = self.peer_sets.get(&peers).unwrap();
         assert_eq!(set.direction, direction);
         assert_eq!(set.by_packet, matches!(stage, Stage::BeforeDnat | Stage::Untracked));
-        self.members.get(&(peers, other)).copied().unwrap_or_else(|| self.judge(set, other))
+        self.members.get(&(peers, other)).copied().unwrap_or_else(|| self.evaluate_peer_set(set, other))
     }
 
-    /// What becomes of an address without an entry.
-    fn judge(&self, set: &PeerSet, address: IpAddr) -> Judgement {
+    /// Returns a peer set's verdict for an address that has no entry of its own.
+    fn evaluate_peer_set(&self, set: &PeerSet, address: IpAddr) -> Judgement {
         assert!(set.ranges.is_empty() || set.tiers.is_empty());
         let is_in = |id: &u64| {
             let ranges = self.address_sets.get(id).unwrap();
@@ -183,14 +186,14 @@ impl Tables {
         };
         for tier in &set.tiers {
             let step = tier.steps.iter().find(|(id, _)| is_in(id));
-            if let Some(judgement) = step.map_or(tier.end, |(_, judgement)| *judgement) {
-                return judgement;
+            if let Some(verdict) = step.map_or(tier.end, |(_, verdict)| *verdict) {
+                return verdict;
             }
         }
         let mut ranges = set.ranges.iter().filter(|(first, last, _)| is_within((*first, *last), address));
-        let judgement = ranges.next().map_or(set.otherwise, |(.., judgement)| *judgement);
+        let verdict = ranges.next().map_or(set.otherwise, |(.., verdict)| *verdict);
         assert!(ranges.next().is_none(), "two ranges share an address");
-        judgement
+        verdict
     }
 }
 
@@ -205,7 +208,7 @@ fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     }
 }
 
-/// A pod as the engine of a node takes it; none stands for one that all pods are on.
+/// Converts a pod to the endpoint that the engine on `node` would get. If `node` is None, all pods are local.
 fn endpoint(pod: &reference::Pod, node: Option<&NodeName>) -> Endpoint {
     let ports = pod.ports.iter().map(|port| NamedPort {
         name: port.name.clone(),
@@ -225,16 +228,16 @@ fn endpoint(pod: &reference::Pod, node: Option<&NodeName>) -> Endpoint {
     }
 }
 
-/// Something that is learned, by its place in the cluster, or that is gone.
+/// Adds or removes one item of the cluster, identified by its kind and index.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Change {
-    what: What,
+pub(crate) struct Update {
+    kind: ItemKind,
     at: usize,
-    is_there: bool,
+    is_present: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum What {
+enum ItemKind {
     Namespace,
     Account,
     Pod,
@@ -244,79 +247,79 @@ enum What {
     Pools,
 }
 
-impl Change {
-    /// The same thing, but gone.
-    pub(crate) fn gone(self) -> Change {
-        Change { is_there: false, ..self }
+impl Update {
+    /// Returns the update that removes this item.
+    pub(crate) fn removal(self) -> Update {
+        Update { is_present: false, ..self }
     }
 }
 
-/// Everything in a cluster, to be learned.
-pub(crate) fn changes_of(cluster: &Cluster) -> Vec<Change> {
+/// Returns the updates that add every item of a cluster.
+pub(crate) fn updates_for(cluster: &Cluster) -> Vec<Update> {
     let all = [
-        (What::Namespace, cluster.namespaces.len()),
-        (What::Account, cluster.accounts.len()),
-        (What::Pod, cluster.pods.len()),
-        (What::Policy, cluster.policies.len()),
-        (What::Object, cluster.objects.len()),
-        (What::ServiceMesh, usize::from(cluster.service_mesh)),
-        (What::Pools, usize::from(!cluster.pools.is_empty())),
+        (ItemKind::Namespace, cluster.namespaces.len()),
+        (ItemKind::Account, cluster.accounts.len()),
+        (ItemKind::Pod, cluster.pods.len()),
+        (ItemKind::Policy, cluster.policies.len()),
+        (ItemKind::Object, cluster.objects.len()),
+        (ItemKind::ServiceMesh, usize::from(cluster.service_mesh)),
+        (ItemKind::Pools, usize::from(!cluster.pools.is_empty())),
     ];
     all.into_iter()
-        .flat_map(|(what, number)| (0..number).map(move |at| Change { what, at, is_there: true }))
+        .flat_map(|(kind, number)| (0..number).map(move |at| Update { kind, at, is_present: true }))
         .collect()
 }
 
-/// Learns something, and has it take effect. Returns everything that follows, change by change.
-pub(crate) fn learn(
+/// Applies one update to the rulebook, and returns the changes that each step reports.
+pub(crate) fn apply_update(
     book: &mut Book,
     node: Option<&NodeName>,
     cluster: &Cluster,
-    change: &Change,
-) -> Vec<Changes<Who>> {
-    let Change { what, at, is_there } = *change;
-    let direct = match what {
-        What::Namespace => {
+    change: &Update,
+) -> Vec<Changes<EndpointKey>> {
+    let Update { kind, at, is_present } = *change;
+    let direct = match kind {
+        ItemKind::Namespace => {
             let (name, labels) = cluster.namespaces.iter().nth(at).unwrap();
-            book.set_namespace(name, is_there.then(|| labels.clone()))
+            book.set_namespace(name, is_present.then(|| labels.clone()))
         }
-        What::Account => {
+        ItemKind::Account => {
             let (name, labels) = cluster.accounts.iter().nth(at).unwrap();
-            let labels = is_there.then(|| labels.clone());
+            let labels = is_present.then(|| labels.clone());
             book.set_account(name.namespace.as_ref().unwrap(), name.name.as_str(), labels)
         }
-        What::Pod => {
-            let pod = is_there.then(|| endpoint(&cluster.pods[at], node));
-            book.set_endpoint(&Who::Pod(at), pod)
+        ItemKind::Pod => {
+            let pod = is_present.then(|| endpoint(&cluster.pods[at], node));
+            book.set_endpoint(&EndpointKey::Pod(at), pod)
         }
-        What::Policy => {
+        ItemKind::Policy => {
             let policy = &cluster.policies[at];
             let (namespace, name) = (policy.metadata.namespace.clone(), policy.metadata.name.clone());
             let name = tartan_model::PolicyName { namespace, name };
-            book.put_network_policy(&name, is_there.then(|| Arc::new(policy.clone())));
+            book.put_network_policy(&name, is_present.then(|| Arc::new(policy.clone())));
             return vec![book.settle()];
         }
-        What::Object => {
+        ItemKind::Object => {
             let object = &cluster.objects[at];
-            book.put(object.kind(), &object.name(), is_there.then(|| Arc::new(object.clone())));
+            book.put(object.kind(), &object.name(), is_present.then(|| Arc::new(object.clone())));
             let PolicyObject::HostEndpoint(host) = object else { return vec![book.settle()] };
             let is_local = node.is_none_or(|node| node.as_str() == host.spec.node.as_str());
             let endpoint = host_endpoint(&host.spec, &host.metadata.labels, &[], is_local);
-            book.set_endpoint(&Who::Host(at), is_there.then_some(endpoint))
+            book.set_endpoint(&EndpointKey::Host(at), is_present.then_some(endpoint))
         }
-        What::ServiceMesh => {
-            book.set_service_mesh(is_there);
+        ItemKind::ServiceMesh => {
+            book.set_service_mesh(is_present);
             return vec![book.settle()];
         }
-        What::Pools => {
+        ItemKind::Pools => {
             let nodes: Vec<IpAddr> = cluster.nodes.values().flatten().copied().collect();
-            book.set_pools(if is_there { &cluster.pools } else { &[] }, &nodes)
+            book.set_pools(if is_present { &cluster.pools } else { &[] }, &nodes)
         }
     };
     vec![direct, book.settle()]
 }
 
-/// A cluster without what host endpoints say before the node itself is reached, as the reference leaves that out.
+/// Removes `doNotTrack` and `preDNAT` policies, which the reference evaluator does not model.
 pub(crate) fn without_early_stages(mut cluster: Cluster) -> Cluster {
     cluster.objects.retain(|object| match object {
         PolicyObject::GlobalNetworkPolicy(policy) => !policy.spec.do_not_track && !policy.spec.pre_dnat,
@@ -325,17 +328,17 @@ pub(crate) fn without_early_stages(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// What is asked of the rules about a flow.
-pub(crate) fn asked(flow: &Flow) -> explain::Flow {
+/// Converts a flow of the reference evaluator to the engine's flow type.
+pub(crate) fn engine_flow(flow: &Flow) -> explain::Flow {
     let Flow { from, to, protocol, port, client_port } = *flow;
     explain::Flow { client: from, server: to, protocol, port, client_port }
 }
 
-/// The rules of a node that has learned a whole cluster.
-pub(crate) fn whole(cluster: &Cluster, node: Option<&NodeName>) -> Book {
+/// Returns the rulebook of `node` with the whole cluster loaded. If `node` is None, all endpoints are local.
+pub(crate) fn load_cluster(cluster: &Cluster, node: Option<&NodeName>) -> Book {
     let mut book = Book::default();
-    for change in changes_of(cluster) {
-        learn(&mut book, node, cluster, &change);
+    for change in updates_for(cluster) {
+        apply_update(&mut book, node, cluster, &change);
     }
     book
 }

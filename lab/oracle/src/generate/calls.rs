@@ -1,4 +1,4 @@
-//! Random policies that ask about calls, and calls. Only what an API server would take.
+//! Generates random HTTP requests, and policies that match on them. All objects would pass API server validation.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +23,10 @@ use crate::reference::Cluster;
 
 const TCP: ProtocolNumber = ProtocolNumber(6);
 const METHODS: [&str; 3] = ["GET", "POST", "DELETE"];
-const CALLED_METHODS: [&str; 4] = ["GET", "POST", "DELETE", "delete"];
+const REQUEST_METHODS: [&str; 4] = ["GET", "POST", "DELETE", "delete"];
 const HOSTS: [&str; 3] = ["shop.example.com", "SHOP.example.com:80", "example.org"];
-/// The others are written to mean places that are among the first five, or to pass for them.
+/// Request paths. The first five are plain. The others are obfuscated forms that resolve to one of those, or only
+/// appear to.
 const PATHS: [&str; 13] = [
     "/",
     "/api",
@@ -42,27 +43,27 @@ const PATHS: [&str; 13] = [
     "/api/%2e%2E/x/%zz",
 ];
 
-/// Adds a mesh to a cluster: ranges of pods, proxies, and policies that ask about calls.
+/// Adds a service mesh to a cluster: pod address pools, proxies, and policies that match on requests.
 pub(super) fn with_mesh(mut cluster: Cluster, dice: &mut Dice) -> Cluster {
     cluster.service_mesh = true;
     cluster.pools = FAMILIES.map(pool).to_vec();
     for pod in &mut cluster.pods {
-        // In Kubernetes every pod has one.
+        // In Kubernetes, every pod has a service account.
         pod.account.get_or_insert_with(|| ACCOUNTS[0].parse().unwrap());
         pod.has_proxy = dice.roll(3) > 0;
-        // Of a pod that says so the agent may not have heard yet.
+        // A pod can have the proxy label before the agent has learned of its proxy.
         if pod.has_proxy || dice.is_one_in(4) {
             pod.labels.insert(PROXY_LABEL.to_owned(), "envoy".to_owned());
         }
     }
-    cluster.objects.extend((0..dice.roll(4)).map(|number| policy_of_calico(dice, number)));
-    cluster.objects.extend((0..dice.roll(4)).map(|number| policy_of_istio(dice, number)));
+    cluster.objects.extend((0..dice.roll(4)).map(|number| calico_policy(dice, number)));
+    cluster.objects.extend((0..dice.roll(4)).map(|number| istio_policy(dice, number)));
     cluster
 }
 
 pub(super) fn call(dice: &mut Dice) -> (Option<HttpRequest>, Option<ObjectName>) {
     let request = HttpRequest {
-        method: dice.pick(&CALLED_METHODS).to_owned(),
+        method: dice.pick(&REQUEST_METHODS).to_owned(),
         path: dice.pick(&PATHS).to_owned(),
         host: dice.pick(&HOSTS).to_owned(),
     };
@@ -70,25 +71,25 @@ pub(super) fn call(dice: &mut Dice) -> (Option<HttpRequest>, Option<ObjectName>)
     ((dice.roll(6) > 0).then_some(request), (dice.roll(3) > 0).then_some(account))
 }
 
-/// The range of all pods. It also holds nodes, and an address of nobody.
+/// Returns the pool that contains all pod addresses. It also contains the nodes and an unused address.
 fn pool(family: Family) -> Cidr {
     let length = if family == Family::Ipv4 { 28 } else { 124 };
     Cidr::containing(address(family, 0), length).unwrap()
 }
 
-fn policy_of_calico(dice: &mut Dice, number: u8) -> PolicyObject {
+fn calico_policy(dice: &mut Dice, number: u8) -> PolicyObject {
     let spec = CalicoPolicySpec {
         order: dice.pick(&[Order::from(0.5), Order::from(1000.0), Order::LAST]),
         selector: (dice.roll(2) == 1).then(|| selector(dice)),
         types: vec![Direction::Ingress],
-        ingress: (0..=dice.roll(3)).map(|_| rule_of_calico(dice)).collect(),
+        ingress: (0..=dice.roll(3)).map(|_| calico_request_rule(dice)).collect(),
         ..CalicoPolicySpec::default()
     };
     let name = format!("calls{number}");
     object(PolicyObjectKind::GlobalNetworkPolicy, None, &name, &BTreeMap::new(), &spec)
 }
 
-fn rule_of_calico(dice: &mut Dice) -> CalicoRule {
+fn calico_request_rule(dice: &mut Dice) -> CalicoRule {
     if dice.is_one_in(4) {
         return calico_rule(dice, Direction::Ingress, true);
     }
@@ -108,7 +109,7 @@ fn rule_of_calico(dice: &mut Dice) -> CalicoRule {
     rule
 }
 
-fn policy_of_istio(dice: &mut Dice, number: u8) -> PolicyObject {
+fn istio_policy(dice: &mut Dice, number: u8) -> PolicyObject {
     let namespace = if dice.is_one_in(6) { ROOT_NAMESPACE } else { dice.pick(&NAMESPACES) };
     let mut spec = AuthorizationSpec {
         action: dice.pick(&[
@@ -118,7 +119,7 @@ fn policy_of_istio(dice: &mut Dice, number: u8) -> PolicyObject {
             AuthorizationAction::Deny,
             AuthorizationAction::Audit,
         ]),
-        rules: (0..=dice.roll(3)).map(|_| rule_of_istio(dice)).collect(),
+        rules: (0..=dice.roll(3)).map(|_| istio_rule(dice)).collect(),
         ..AuthorizationSpec::default()
     };
     if namespace != ROOT_NAMESPACE && dice.is_one_in(6) {
@@ -131,7 +132,7 @@ fn policy_of_istio(dice: &mut Dice, number: u8) -> PolicyObject {
     object(PolicyObjectKind::AuthorizationPolicy, Some(namespace), &name, &BTreeMap::new(), &spec)
 }
 
-fn rule_of_istio(dice: &mut Dice) -> AuthorizationRule {
+fn istio_rule(dice: &mut Dice) -> AuthorizationRule {
     let header = json!({"key": "request.headers[x-user]", "values": ["admin"]});
     AuthorizationRule {
         from: dice.some(3, source),

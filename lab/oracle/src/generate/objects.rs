@@ -1,4 +1,4 @@
-//! Random objects that Calico's policies and ClusterNetworkPolicies are made of. Only what an API server would take.
+//! Generates random Calico objects, Services and ClusterNetworkPolicies. All objects would pass API server validation.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ use super::rules::{account_selector, calico_rule, namespace_selector, selector};
 use super::spec::{cidr, selector as label_selector};
 use super::{Dice, FAMILIES, LABELS, NAMESPACES, NODES, PORT_NAMES, PORTS, VALUES, labels, nodes, protocol};
 
-/// Tiers beside the built-in ones. There need not be an object of them.
+/// Names of custom tiers. Their Tier objects are sometimes missing.
 const TIERS: [&str; 2] = ["first", "second"];
 pub(super) const SERVICES: [&str; 2] = ["front", "back"];
-/// The profile that there is an object of.
+/// Name of the only profile that has a Profile object.
 const PROFILE: &str = "own";
 const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
-const MOST_POLICIES: u8 = 7;
+const MAX_POLICIES: u8 = 7;
 
 pub(super) fn objects(dice: &mut Dice, has_hosts: bool) -> Vec<PolicyObject> {
     let mut objects = Vec::new();
@@ -44,11 +44,11 @@ pub(super) fn objects(dice: &mut Dice, has_hosts: bool) -> Vec<PolicyObject> {
         objects.push(profile(dice));
         objects.extend(NODES.map(|node| host(dice, node)).into_iter().flatten());
     }
-    objects.extend((0..dice.roll(MOST_POLICIES + 1)).map(|number| policy(dice, number)));
+    objects.extend((0..dice.roll(MAX_POLICIES + 1)).map(|number| policy(dice, number)));
     objects
 }
 
-/// Made by way of what is written of it, so that it is nothing that cannot be.
+/// Builds an object by serializing and parsing it, which guarantees that the object is valid.
 pub fn object(
     kind: PolicyObjectKind,
     namespace: Option<&str>,
@@ -66,7 +66,7 @@ pub fn object(
     PolicyObject::from_stored(kind, object.to_string().as_bytes()).unwrap()
 }
 
-/// Its ranges may hold pods, nodes and nobody.
+/// Generates a network set. Its ranges may contain pods, nodes and unused addresses.
 fn network_set(dice: &mut Dice, number: u8) -> PolicyObject {
     let range = |dice: &mut Dice| {
         let family = dice.pick(&FAMILIES);
@@ -100,7 +100,7 @@ fn profile(dice: &mut Dice) -> PolicyObject {
     let labels = labels.map(|(key, value)| (key.try_into().unwrap(), value.try_into().unwrap()));
     let mut rules = |direction| {
         let mut rules = dice.some(3, |dice| calico_rule(dice, direction, true));
-        // There is no next tier.
+        // Profiles cannot use Pass, because no tier follows them.
         rules.retain(|rule| rule.action != RuleAction::Pass);
         rules
     };
@@ -109,7 +109,7 @@ fn profile(dice: &mut Dice) -> PolicyObject {
     object(PolicyObjectKind::Profile, None, PROFILE, &BTreeMap::new(), &spec)
 }
 
-/// All links of a node, or nothing of it.
+/// Generates a host endpoint for all interfaces of a node, or none.
 fn host(dice: &mut Dice, node: &str) -> Option<PolicyObject> {
     let profile = dice.pick(&[None, Some("projectcalico-default-allow"), Some(PROFILE)]);
     let (_, addresses) = nodes().into_iter().find(|(name, _)| name.as_str() == node).unwrap();
@@ -124,7 +124,8 @@ fn host(dice: &mut Dice, node: &str) -> Option<PolicyObject> {
     is_there.then(|| object(PolicyObjectKind::HostEndpoint, None, &format!("{node}-all"), &labels, &spec))
 }
 
-/// The names are before or behind those of Kubernetes' policies, with which these may share a place.
+/// Generates a policy. Its name sorts before or after the Kubernetes policies' names, which breaks the tie if their
+/// `order` is equal.
 fn policy(dice: &mut Dice, number: u8) -> PolicyObject {
     let name = format!("{}{number}", dice.pick(&["a", "z"]));
     let is_staged = dice.is_one_in(10);
@@ -186,7 +187,7 @@ fn subject(dice: &mut Dice) -> ClusterSubject {
     }
 }
 
-/// Ports go by name only where all peers are pods.
+/// Generates a ClusterNetworkPolicy rule. It uses named ports only if all its peers are pods.
 fn cluster_rule(dice: &mut Dice, direction: Direction) -> ClusterRule {
     let has_networks = direction == Direction::Egress && dice.roll(2) == 1;
     let peer = |dice: &mut Dice| match dice.roll(20) {
@@ -197,7 +198,7 @@ fn cluster_rule(dice: &mut Dice, direction: Direction) -> ClusterRule {
         }
         _ => ClusterPeer::Subject(subject(dice)),
     };
-    let called = |dice: &mut Dice| match dice.roll(20) {
+    let rule_protocol = |dice: &mut Dice| match dice.roll(20) {
         19 => ClusterProtocol::Unknown,
         roll if !has_networks && roll % 2 == 0 => ClusterProtocol::Named(dice.pick(&PORT_NAMES).to_owned()),
         _ => {
@@ -209,6 +210,6 @@ fn cluster_rule(dice: &mut Dice, direction: Direction) -> ClusterRule {
         name: String::new(),
         action: dice.pick(&[RuleAction::Allow, RuleAction::Deny, RuleAction::Pass]),
         peers: (0..=dice.roll(2)).map(|_| peer(dice)).collect(),
-        protocols: dice.some(3, called),
+        protocols: dice.some(3, rule_protocol),
     }
 }

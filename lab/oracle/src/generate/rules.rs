@@ -1,4 +1,4 @@
-//! Random rules and selectors of Calico's policies.
+//! Generates random rules and selectors for Calico policies.
 
 use tartan_model::{Cidr, ProtocolNumber};
 use tartan_objects::calico::{
@@ -8,12 +8,12 @@ use tartan_objects::policy::{Direction, Ports};
 
 use super::objects::SERVICES;
 use super::spec::cidr;
-use super::{ACCOUNTS, Dice, FAMILIES, LABELS, MESSAGES, NAMESPACES, PORT_NAMES, PORTS, VALUES};
+use super::{ACCOUNTS, Dice, FAMILIES, ICMP_MESSAGES, LABELS, NAMESPACES, PORT_NAMES, PORTS, VALUES};
 
 const ICMP: [ProtocolNumber; 2] = [ProtocolNumber(1), ProtocolNumber(58)];
 const TCP: ProtocolNumber = ProtocolNumber(6);
 
-/// A rule with few conditions, so that it matches something often enough.
+/// Generates a rule with few conditions, so that it matches often enough.
 pub(super) fn calico_rule(dice: &mut Dice, direction: Direction, is_global: bool) -> CalicoRule {
     let action = dice.pick(&[
         RuleAction::Allow,
@@ -44,14 +44,14 @@ pub(super) fn calico_rule(dice: &mut Dice, direction: Direction, is_global: bool
             _ => condition(dice, &mut rule.source),
         }
     }
-    let may_ask_http = action == RuleAction::Allow && rule.protocol.is_none_or(|protocol| protocol == TCP);
-    if may_ask_http && is_ingress && dice.is_one_in(12) {
+    let may_match_http = action == RuleAction::Allow && rule.protocol.is_none_or(|protocol| protocol == TCP);
+    if may_match_http && is_ingress && dice.is_one_in(12) {
         rule.http = Some(HttpMatch { methods: vec!["GET".to_owned()], paths: Vec::new() });
     }
     rule
 }
 
-/// What is behind a Service, which the policies of the whole cluster name with its namespace.
+/// Generates a reference to a Service. In a global policy the reference must include the namespace.
 fn services(dice: &mut Dice, is_global: bool) -> EntityRule {
     let (namespace, name) = (dice.pick(&NAMESPACES), dice.pick(&SERVICES));
     let is_named = is_global || dice.roll(2) == 1;
@@ -59,10 +59,10 @@ fn services(dice: &mut Dice, is_global: bool) -> EntityRule {
     EntityRule { services: Some(service.parse().unwrap()), ..EntityRule::default() }
 }
 
-/// One about the whole connection.
+/// Adds a condition on the connection as a whole: an ICMP message, an IP version or an excluded protocol.
 fn other_condition(dice: &mut Dice, rule: &mut CalicoRule) {
     if rule.protocol.is_some_and(|protocol| ICMP.contains(&protocol)) {
-        let (kind, code) = dice.pick(&MESSAGES);
+        let (kind, code) = dice.pick(&ICMP_MESSAGES);
         let message = IcmpMatch { kind: Some(kind), code: dice.pick(&[None, Some(code)]) };
         if dice.is_one_in(3) {
             rule.not_icmp = Some(message);
@@ -76,7 +76,7 @@ fn other_condition(dice: &mut Dice, rule: &mut CalicoRule) {
     }
 }
 
-/// One about who one end is.
+/// Adds a condition on the addresses, labels or service account of one end.
 fn condition(dice: &mut Dice, of: &mut EntityRule) {
     match dice.roll(9) {
         0 | 1 => of.nets.extend((0..=dice.roll(3)).map(|_| range(dice))),
@@ -93,7 +93,8 @@ fn condition(dice: &mut Dice, of: &mut EntityRule) {
     }
 }
 
-/// Without a protocol ports have to have names, and protocols without ports have none.
+/// Adds a port condition. A rule without a protocol can only use named ports, and a protocol without ports gets no
+/// condition.
 fn ports(dice: &mut Dice, protocol: Option<u8>, of: &mut EntityRule) {
     let (name, number) = (Ports::Named(dice.pick(&PORT_NAMES).to_owned()), dice.pick(&PORTS));
     let ports = match dice.roll(5) {
@@ -115,10 +116,10 @@ fn range(dice: &mut Dice) -> Cidr {
     if dice.is_one_in(8) { Cidr::everything(family) } else { cidr(dice, family) }
 }
 
-/// Of endpoints and network sets.
+/// Generates a selector for endpoints and network sets.
 pub(super) fn selector(dice: &mut Dice) -> ObjectSelector {
     let keys = [&LABELS[..], &["projectcalico.org/namespace", "projectcalico.org/orchestrator"]].concat();
-    let (one, other) = (asked(dice, &keys), asked(dice, &keys));
+    let (one, other) = (label_condition(dice, &keys), label_condition(dice, &keys));
     let text = match dice.roll(8) {
         7 => "all()".to_owned(),
         6 => format!("{one} && {other}"),
@@ -131,16 +132,16 @@ pub(super) fn selector(dice: &mut Dice) -> ObjectSelector {
 
 pub(super) fn namespace_selector(dice: &mut Dice) -> ObjectSelector {
     let keys = [&LABELS[..], &["projectcalico.org/name"]].concat();
-    let text = if dice.is_one_in(6) { "all()".to_owned() } else { asked(dice, &keys) };
+    let text = if dice.is_one_in(6) { "all()".to_owned() } else { label_condition(dice, &keys) };
     text.parse().unwrap()
 }
 
 pub(super) fn account_selector(dice: &mut Dice) -> ObjectSelector {
-    asked(dice, &LABELS).parse().unwrap()
+    label_condition(dice, &LABELS).parse().unwrap()
 }
 
-/// A condition on one label.
-fn asked(dice: &mut Dice, keys: &[&str]) -> String {
+/// Generates a selector expression that tests one label.
+fn label_condition(dice: &mut Dice, keys: &[&str]) -> String {
     let (key, value) = (dice.pick(keys), dice.pick(&VALUES));
     match dice.roll(9) {
         8 => format!("has({key})"),

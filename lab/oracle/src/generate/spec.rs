@@ -1,4 +1,4 @@
-//! What random policies say. Only what reading YAML could give as well.
+//! Generates random Kubernetes NetworkPolicy specs. Every value could also result from parsing YAML.
 
 use proptest::prelude::*;
 use tartan_model::{Cidr, Family};
@@ -7,19 +7,17 @@ use tartan_objects::policy::{
     Direction, EgressRule, IngressRule, IpBlock, Parts, Peer, PolicyPort, PolicySpec, Ports,
 };
 
-use super::{Dice, FAMILIES, LABELS, PORT_NAMES, PORTS, VALUES, address, dice, place, protocol};
+use super::{Dice, FAMILIES, LABELS, PORT_NAMES, PORTS, VALUES, address, dice, host_number, protocol};
 
-/// A rule for what pods receive.
 pub fn ingress_rule() -> impl Strategy<Value = IngressRule> {
     dice().prop_map(|mut dice| ingress(&mut dice))
 }
 
-/// A rule for what pods send.
 pub fn egress_rule() -> impl Strategy<Value = EgressRule> {
     dice().prop_map(|mut dice| egress(&mut dice))
 }
 
-/// Rules may be there for a direction that is not meant.
+/// Generates a spec. It may have rules for a direction that is not in its `policyTypes`.
 pub(super) fn policy_spec(dice: &mut Dice) -> PolicySpec {
     let policy_types = match dice.roll(4) {
         0 => vec![Direction::Ingress],
@@ -46,7 +44,7 @@ fn ports(dice: &mut Dice) -> Parts<PolicyPort> {
     Parts(dice.some(3, port))
 }
 
-/// At most two conditions, so that it selects something often enough.
+/// Generates a selector with at most two conditions, so that it matches often enough.
 pub(super) fn selector(dice: &mut Dice) -> LabelSelector {
     let match_labels = dice.some(2, |dice| (key(dice), value(dice))).into_iter().collect();
     LabelSelector { match_labels, match_expressions: dice.some(2, requirement) }
@@ -85,11 +83,11 @@ fn block(dice: &mut Dice) -> IpBlock {
     IpBlock { cidr, except: except.filter(|except| cidr.covers(except) && cidr != *except).collect() }
 }
 
-/// Of one address to sixteen.
+/// Generates a CIDR that contains 1 to 16 addresses.
 pub(super) fn cidr(dice: &mut Dice, family: Family) -> Cidr {
     let bits = Cidr::everything(family).first();
     let most = if bits.is_ipv4() { 32 } else { 128 };
-    Cidr::containing(address(family, place(dice)), most - dice.roll(5)).unwrap()
+    Cidr::containing(address(family, host_number(dice)), most - dice.roll(5)).unwrap()
 }
 
 fn port(dice: &mut Dice) -> PolicyPort {

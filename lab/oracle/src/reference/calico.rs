@@ -1,4 +1,4 @@
-//! Rules of Calico's policies and profiles.
+//! Reference evaluation of the rules in Calico's policies and profiles.
 
 use std::net::IpAddr;
 
@@ -8,29 +8,30 @@ use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::Ports;
 use tartan_objects::service::Service;
 
-use super::known::{Heritage, Known, calls};
-use super::{Call, Cluster, Flow, number_of, request};
+use super::labelled::{LabelSource, Labelled, has_named_port};
+use super::{Cluster, Flow, ProxyView, number_of, request};
 
-/// What the first rule that matches a flow does with it. `Log` only tells of it, and the next rule is asked.
+/// Returns the action of the first rule that matches the flow. `Log` rules are skipped, because evaluation continues
+/// after them.
 pub(super) fn decision(
     cluster: &Cluster,
     flow: &Flow,
-    call: Call<'_>,
+    proxy_view: ProxyView<'_>,
     rules: &[CalicoRule],
     namespace: Option<&Name>,
 ) -> Option<RuleAction> {
-    let question = Question { cluster, flow, call, namespace };
-    let decides = |rule: &&CalicoRule| rule.action != RuleAction::Log && question.matches(rule);
+    let matcher = RuleMatcher { cluster, flow, proxy_view, namespace };
+    let decides = |rule: &&CalicoRule| rule.action != RuleAction::Log && matcher.matches(rule);
     rules.iter().find(decides).map(|rule| rule.action)
 }
 
-/// What a flow asks the rules of a policy.
-struct Question<'a> {
+/// Matches a flow against the rules of one policy.
+struct RuleMatcher<'a> {
     cluster: &'a Cluster,
     flow: &'a Flow,
-    /// As the server's proxy sees it; nothing for rules of the client.
-    call: Call<'a>,
-    /// That of the policy, if it lives in one.
+    /// The request as the server's proxy sees it. Empty for the client's egress rules.
+    proxy_view: ProxyView<'a>,
+    /// The policy's namespace, or None for a global policy.
     namespace: Option<&'a Name>,
 }
 
@@ -42,117 +43,129 @@ struct End {
     is_server: bool,
 }
 
-impl Question<'_> {
-    /// All that is written has to fit, and of each list one.
+impl RuleMatcher<'_> {
+    /// Returns true if every condition of the rule matches. A list matches if any of its entries does.
     fn matches(&self, rule: &CalicoRule) -> bool {
         let Flow { from, to, protocol, port, client_port } = *self.flow;
         let client = End { address: from, port: client_port, is_server: false };
         let server = End { address: to, port, is_server: true };
         let is_protocol = |ProtocolNumber(number)| number == protocol;
-        rule.http.iter().all(|asked| request::is_asked_for(asked, self.call.http))
+        rule.http.iter().all(|wanted| request::matches_http(wanted, self.proxy_view.http))
             && rule.ip_version.is_none_or(|family| family == Family::of(from))
             && rule.protocol.is_none_or(is_protocol)
             && !rule.not_protocol.is_some_and(is_protocol)
             && rule.icmp.is_none_or(|message| self.is_message(message))
             && !rule.not_icmp.is_some_and(|message| self.is_message(message))
-            && self.fits(&rule.source, client)
-            && self.fits(&rule.destination, server)
+            && self.matches_end(&rule.source, client)
+            && self.matches_end(&rule.destination, server)
     }
 
     fn is_message(&self, message: IcmpMatch) -> bool {
         let [kind, code] = self.flow.port.to_be_bytes();
-        message.kind.is_none_or(|asked| asked == kind) && message.code.is_none_or(|asked| asked == code)
+        message.kind.is_none_or(|wanted| wanted == kind) && message.code.is_none_or(|wanted| wanted == code)
     }
 
-    /// Who calls a port by its name has to be selected itself: a pod is not by the labels of a network set that it is in.
-    fn fits(&self, entity: &EntityRule, end: End) -> bool {
+    /// Matches a rule's `source` or `destination` against one end of the flow. A named port counts only if the endpoint
+    /// that defines it matches the selector itself. It is not enough that a network set containing the pod matches.
+    fn matches_end(&self, entity: &EntityRule, end: End) -> bool {
         let is_in = |net: &Cidr| net.contains(end.address);
-        let known = self.cluster.known_at(end.address);
-        let is_selected = |known: &&Known| !self.selects(entity) || self.is_selected(entity, known);
-        let is_called = |name: &str| {
-            known.iter().filter(is_selected).any(|one| calls(&one.ports, name, self.flow.protocol, end.port))
+        let labelled = self.cluster.labelled_at(end.address);
+        let is_selected =
+            |labelled: &&Labelled| !self.requires_labels(entity) || self.is_selected(entity, labelled);
+        let is_port_name = |name: &str| {
+            labelled
+                .iter()
+                .filter(is_selected)
+                .any(|one| has_named_port(&one.ports, name, self.flow.protocol, end.port))
         };
-        let is_port = |ports: &Ports| is_port(ports, end.port, &is_called);
-        is_about(&entity.nets, end.address)
-            && is_about(&entity.not_nets, end.address)
+        let is_port = |ports: &Ports| is_port(ports, end.port, &is_port_name);
+        covers_family(&entity.nets, end.address)
+            && covers_family(&entity.not_nets, end.address)
             && (entity.nets.is_empty() || entity.nets.iter().any(is_in))
             && !entity.not_nets.iter().any(is_in)
-            && (!self.selects(entity)
-                || known.iter().any(|known| self.is_selected(entity, known))
+            && (!self.requires_labels(entity)
+                || labelled.iter().any(|labelled| self.is_selected(entity, labelled))
                 || (!end.is_server && self.is_certified(entity, end.address)))
-            && !entity.not_selector.iter().any(|selector| known.iter().any(|known| known.matches(selector)))
-            && entity.services.iter().all(|service| self.is_behind(service, end))
+            && !entity
+                .not_selector
+                .iter()
+                .any(|selector| labelled.iter().any(|labelled| labelled.matches(selector)))
+            && entity.services.iter().all(|service| self.is_backend(service, end))
             && (entity.ports.is_empty() || entity.ports.iter().any(is_port))
             && !entity.not_ports.iter().any(is_port)
     }
 
-    /// Whether only what has labels can fit. In a namespaced policy each of the selectors is about its own namespace, unless
-    /// another is written: `notSelector`, too, which otherwise leaves addresses of nobody.
-    fn selects(&self, entity: &EntityRule) -> bool {
+    /// Returns true if only labeled objects can match, and bare addresses cannot. In a namespaced policy, every
+    /// selector is limited to the policy's namespace unless a namespace selector is given. That includes `notSelector`,
+    /// which in a global policy also matches bare addresses.
+    fn requires_labels(&self, entity: &EntityRule) -> bool {
         entity.selector.is_some()
             || entity.service_accounts.is_some()
             || entity.namespace_selector.is_some()
             || (entity.not_selector.is_some() && self.namespace.is_some())
     }
 
-    /// Whether a client is selected by what its certificate says. That is its service account, and nothing else.
+    /// Returns true if the client's certificate satisfies the rule. A certificate proves the service account and
+    /// nothing else.
     fn is_certified(&self, entity: &EntityRule, client: IpAddr) -> bool {
-        let asks_labels = entity.selector.is_some() || entity.not_selector.is_some();
-        let account = self.call.account.filter(|_| self.cluster.is_told_by_certificate(client));
-        let known = account.and_then(|account| Known::account(self.cluster, account));
-        let asks_account = entity.service_accounts.is_some() && !asks_labels;
-        asks_account && known.is_some_and(|known| self.is_selected(entity, &known))
+        let has_selector = entity.selector.is_some() || entity.not_selector.is_some();
+        let account = self.proxy_view.account.filter(|_| self.cluster.accepts_certificate_from(client));
+        let labelled = account.and_then(|account| Labelled::account(self.cluster, account));
+        let matches_on_account_only = entity.service_accounts.is_some() && !has_selector;
+        matches_on_account_only && labelled.is_some_and(|labelled| self.is_selected(entity, &labelled))
     }
 
-    fn is_selected(&self, entity: &EntityRule, known: &Known) -> bool {
+    fn is_selected(&self, entity: &EntityRule, labelled: &Labelled) -> bool {
         let in_namespace = match (&entity.namespace_selector, self.namespace) {
-            (Some(selector), _) => known.inherits(Heritage::Namespace, selector.selector()),
-            (None, Some(own)) => known.is_in(own),
+            (Some(selector), _) => labelled.inherits(LabelSource::Namespace, selector.selector()),
+            (None, Some(own)) => labelled.is_in(own),
             (None, None) => true,
         };
         in_namespace
-            && entity.selector.iter().all(|selector| known.matches(selector))
-            && entity.service_accounts.iter().all(|accounts| known.runs_as(accounts))
+            && entity.selector.iter().all(|selector| labelled.matches(selector))
+            && entity.service_accounts.iter().all(|accounts| labelled.runs_as(accounts))
     }
 
-    /// Servers are known by address and port, clients by their address alone.
-    fn is_behind(&self, service: &ObjectName, end: End) -> bool {
+    /// Returns true if this end is a backend of the Service. A server must match by address and port, a client only by
+    /// address.
+    fn is_backend(&self, service: &ObjectName, end: End) -> bool {
         let Some(pod) = self.cluster.pod_at(end.address) else { return false };
-        let is_it = |known: &Service| {
-            known.metadata.name == service.name
-                && Some(&known.metadata.namespace) == service.namespace.as_ref().or(self.namespace)
+        let is_named = |candidate: &Service| {
+            candidate.metadata.name == service.name
+                && Some(&candidate.metadata.namespace) == service.namespace.as_ref().or(self.namespace)
         };
-        let selects_it = |known: &Service| {
-            let selector = &known.spec.selector;
-            pod.name.namespace == known.metadata.namespace
+        let selects_it = |candidate: &Service| {
+            let selector = &candidate.spec.selector;
+            pod.name.namespace == candidate.metadata.namespace
                 && !selector.is_empty()
                 && selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
         };
-        let is_called = |name: &str| calls(&pod.ports, name, self.flow.protocol, end.port);
-        let leads_there = |known: &Service| {
-            known.spec.ports.iter().any(|port| {
-                number_of(port.protocol) == self.flow.protocol && is_port(&port.target, end.port, &is_called)
+        let is_port_name = |name: &str| has_named_port(&pod.ports, name, self.flow.protocol, end.port);
+        let targets_port = |candidate: &Service| {
+            candidate.spec.ports.iter().any(|port| {
+                number_of(port.protocol) == self.flow.protocol
+                    && is_port(&port.target, end.port, &is_port_name)
             })
         };
         self.cluster.objects.iter().any(|object| match object {
-            PolicyObject::Service(known) => {
-                is_it(known) && selects_it(known) && (!end.is_server || leads_there(known))
+            PolicyObject::Service(candidate) => {
+                is_named(candidate) && selects_it(candidate) && (!end.is_server || targets_port(candidate))
             }
             _ => false,
         })
     }
 }
 
-/// Whether a list of ranges leaves anything of the rule for an address: it does not if they are all of the other family, also
-/// where they say what an address is not in.
-fn is_about(nets: &[Cidr], address: IpAddr) -> bool {
+/// Returns false if the list is not empty and has only CIDRs of the other family. Such a list disables the rule for
+/// this address, even if the list is `notNets`.
+fn covers_family(nets: &[Cidr], address: IpAddr) -> bool {
     nets.is_empty() || nets.iter().any(|net| net.family() == Family::of(address))
 }
 
-fn is_port(ports: &Ports, number: u16, is_called: &dyn Fn(&str) -> bool) -> bool {
+fn is_port(ports: &Ports, number: u16, is_port_name: &dyn Fn(&str) -> bool) -> bool {
     match ports {
         Ports::All => true,
         Ports::Range(first, last) => (*first..=*last).contains(&number),
-        Ports::Named(name) => is_called(name),
+        Ports::Named(name) => is_port_name(name),
     }
 }

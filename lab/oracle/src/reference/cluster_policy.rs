@@ -1,4 +1,4 @@
-//! ClusterNetworkPolicies.
+//! Reference evaluation of ClusterNetworkPolicy rules.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use tartan_objects::policy::Ports;
 use super::{Cluster, Flow, NamedPort, Pod, number_of, selects};
 
 impl Cluster {
-    /// Whether a pod is one of those that a policy or a rule is about.
+    /// Returns true if a policy's subject, or a rule's peer, selects the pod.
     pub(super) fn is_subject(&self, subject: &ClusterSubject, pod: &Pod) -> bool {
         let namespace = self.labels_of(&pod.name.namespace);
         match subject {
@@ -21,8 +21,8 @@ impl Cluster {
     }
 }
 
-/// What the first rule that matches a flow does with it. One in which something is not understood fails closed: `Accept`
-/// matches no traffic, and others deny all of it.
+/// Returns the action of the first rule that matches the flow. A rule with an unknown peer or protocol fails closed:
+/// with `Accept` it matches nothing, and with any other action it denies all traffic.
 pub(super) fn decision(
     cluster: &Cluster,
     flow: &Flow,
@@ -36,7 +36,7 @@ pub(super) fn decision(
         ClusterPeer::Networks(networks) => networks.iter().any(|network| network.contains(other)),
         ClusterPeer::Unknown => false,
     };
-    let is_called = |protocol: &ClusterProtocol| match protocol {
+    let matches_protocol = |protocol: &ClusterProtocol| match protocol {
         ClusterProtocol::Port(port) => {
             let is_port = match port.ports {
                 Ports::All => true,
@@ -56,7 +56,8 @@ pub(super) fn decision(
         if peers.contains(&ClusterPeer::Unknown) || protocols.contains(&ClusterProtocol::Unknown) {
             return (*action != RuleAction::Allow).then_some(RuleAction::Deny);
         }
-        let matches = peers.iter().any(is_peer) && (protocols.is_empty() || protocols.iter().any(is_called));
+        let matches =
+            peers.iter().any(is_peer) && (protocols.is_empty() || protocols.iter().any(matches_protocol));
         matches.then_some(*action)
     })
 }

@@ -1,4 +1,4 @@
-//! AuthorizationPolicies of Istio.
+//! Reference evaluation of Istio's AuthorizationPolicies.
 
 use std::net::IpAddr;
 
@@ -9,71 +9,73 @@ use tartan_objects::istio::{
 };
 use tartan_objects::object::PolicyObject;
 
-use super::request::{fits, is_one_of, is_operation};
+use super::request::{is_one_of, matches_http_operation, matches_pattern};
 use super::tiers::TCP;
-use super::{Call, Cluster, Flow, Pod};
+use super::{Cluster, Flow, Pod, ProxyView};
 
-/// What they say of a call to a pod: "If there are any DENY policies that match the request, deny the request. If there are no
-/// ALLOW policies for the workload, allow the request. If any of the ALLOW policies match the request, allow the request. Deny
-/// the request."
-pub(super) fn verdict(cluster: &Cluster, flow: &Flow, call: Call<'_>) -> Verdict {
-    let is_judged = cluster.service_mesh && flow.protocol == TCP;
-    let Some(pod) = cluster.pod_at(flow.to).filter(|_| is_judged) else { return Verdict::Allow };
-    // The sidecar's own ports are not redirected to it.
+/// Returns the verdict of the AuthorizationPolicies for a request to a pod: "If there are any DENY policies that match
+/// the request, deny the request. If there are no ALLOW policies for the workload, allow the request. If any of the
+/// ALLOW policies match the request, allow the request. Deny the request."
+pub(super) fn verdict(cluster: &Cluster, flow: &Flow, proxy_view: ProxyView<'_>) -> Verdict {
+    let is_enforced = cluster.service_mesh && flow.protocol == TCP;
+    let Some(pod) = cluster.pod_at(flow.to).filter(|_| is_enforced) else { return Verdict::Allow };
+    // Istio does not intercept the sidecar's own ports, so its policies do not apply to them.
     let has_sidecar = pod.labels.get(PROXY_LABEL).is_some_and(|proxy| proxy == "istio");
     if has_sidecar && matches!(flow.port, 15020 | 15021 | 15090) {
         return Verdict::Allow;
     }
-    let about = |action: AuthorizationAction| {
+    let policies_with = |action: AuthorizationAction| {
         let all = cluster.objects.iter().filter_map(|object| match object {
             PolicyObject::AuthorizationPolicy(policy) => Some(policy),
             _ => None,
         });
-        let is_about = move |policy: &&AuthorizationPolicy| {
-            policy.spec.action == action && policy.is_enforced() && cluster.is_authorized_by(policy, pod)
+        let applies = move |policy: &&AuthorizationPolicy| {
+            policy.spec.action == action && policy.is_enforced() && cluster.policy_applies_to(policy, pod)
         };
-        all.filter(is_about).collect::<Vec<_>>()
+        all.filter(applies).collect::<Vec<_>>()
     };
     let matches = |policies: &[&AuthorizationPolicy]| {
         policies.iter().any(|policy| {
-            let question = Question { cluster, flow, call, policy };
-            policy.spec.rules.iter().any(|rule| question.matches(rule))
+            let matcher = RuleMatcher { cluster, flow, proxy_view, policy };
+            policy.spec.rules.iter().any(|rule| matcher.matches(rule))
         })
     };
-    let allowing = about(AuthorizationAction::Allow);
-    let is_denied = matches(&about(AuthorizationAction::Deny));
+    let allowing = policies_with(AuthorizationAction::Allow);
+    let is_denied = matches(&policies_with(AuthorizationAction::Deny));
     if !is_denied && (allowing.is_empty() || matches(&allowing)) { Verdict::Allow } else { Verdict::Deny }
 }
 
 impl Cluster {
-    /// "The selector will match with workloads in the same namespace as the authorization policy. If the authorization policy is
-    /// in the root namespace, the selector will additionally match with workloads in all namespaces" of the mesh.
-    fn is_authorized_by(&self, policy: &AuthorizationPolicy, pod: &Pod) -> bool {
+    /// Returns true if the policy applies to the pod. "The selector will match with workloads in the same namespace as
+    /// the authorization policy. If the authorization policy is in the root namespace, the selector will additionally
+    /// match with workloads in all namespaces" of the mesh.
+    fn policy_applies_to(&self, policy: &AuthorizationPolicy, pod: &Pod) -> bool {
         let (namespace, spec) = (&policy.metadata.namespace, &policy.spec);
         let is_in_scope = match spec.target_refs.as_slice() {
-            [] if namespace.as_str() == ROOT_NAMESPACE => self.is_of_mesh(pod),
+            [] if namespace.as_str() == ROOT_NAMESPACE => self.is_in_mesh(pod),
             [] => pod.name.namespace == *namespace,
-            targets => targets.iter().any(|target| self.is_behind(target, namespace, pod)),
+            targets => targets.iter().any(|target| self.is_backend(target, namespace, pod)),
         };
         is_in_scope && spec.selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
     }
 
-    /// Whether Istio has injected a proxy into a pod, or was asked to. A pod may stay out of what its namespace asks for.
-    fn is_of_mesh(&self, pod: &Pod) -> bool {
+    /// Returns true if a pod is in the mesh: it has a sidecar, or its labels or its namespace's labels request a
+    /// sidecar or ambient mode. A pod can opt out of its namespace's setting.
+    fn is_in_mesh(&self, pod: &Pod) -> bool {
         let namespace = self.labels_of(&pod.name.namespace);
-        let stays_out = |key: &str, value: &str| pod.labels.get(key).is_some_and(|found| found == value);
+        let opts_out = |key: &str, value: &str| pod.labels.get(key).is_some_and(|found| found == value);
         [(&pod.labels, false), (&namespace, true)].into_iter().any(|(labels, is_inherited)| {
             let is = |key: &str, value: &str| labels.get(key).is_some_and(|found| found == value);
             let has_sidecar = is("istio-injection", "enabled")
-                || labels.contains_key("istio.io/rev") && !stays_out("sidecar.istio.io/inject", "false")
+                || labels.contains_key("istio.io/rev") && !opts_out("sidecar.istio.io/inject", "false")
                 || labels.contains_key(PROXY_LABEL);
             let is_ambient = is("istio.io/dataplane-mode", "ambient");
-            has_sidecar && !(is_inherited && stays_out("sidecar.istio.io/inject", "false"))
-                || is_ambient && !(is_inherited && stays_out("istio.io/dataplane-mode", "none"))
+            has_sidecar && !(is_inherited && opts_out("sidecar.istio.io/inject", "false"))
+                || is_ambient && !(is_inherited && opts_out("istio.io/dataplane-mode", "none"))
         })
     }
 
-    fn is_behind(&self, target: &TargetRef, namespace: &Name, pod: &Pod) -> bool {
+    fn is_backend(&self, target: &TargetRef, namespace: &Name, pod: &Pod) -> bool {
         self.objects.iter().any(|object| match object {
             PolicyObject::Service(service) => {
                 let selector = &service.spec.selector;
@@ -89,52 +91,56 @@ impl Cluster {
     }
 }
 
-/// A client, as far as it is known.
+/// A client's identity, taken from its address or its certificate.
 #[derive(Clone, Copy)]
 struct Client<'a> {
     namespace: &'a Name,
     account: Option<&'a Name>,
 }
 
-/// What a call asks the rules of a policy.
-struct Question<'a> {
+/// Matches a request against the rules of one policy.
+struct RuleMatcher<'a> {
     cluster: &'a Cluster,
     flow: &'a Flow,
-    call: Call<'a>,
+    proxy_view: ProxyView<'a>,
     policy: &'a AuthorizationPolicy,
 }
 
-impl<'a> Question<'a> {
+impl<'a> RuleMatcher<'a> {
     /// "A match occurs when at least one source, one operation and all conditions matches the request. An empty rule is always
     /// matched."
     fn matches(&self, rule: &AuthorizationRule) -> bool {
         let AuthorizationRule { from, to, when, others } = rule;
         let has_more = !when.is_empty() || [others, &self.policy.spec.others].iter().any(|it| !it.is_empty());
-        (from.is_empty() || from.iter().any(|source| self.is_from(source)))
-            && (to.is_empty() || to.iter().any(|operation| self.is_to(operation)))
-            && (!has_more || self.is_strict())
+        (from.is_empty() || from.iter().any(|source| self.matches_source(source)))
+            && (to.is_empty() || to.iter().any(|operation| self.matches_operation(operation)))
+            && (!has_more || self.unknown_matches())
     }
 
-    /// Whether it is strict to take for true what nobody here sees.
-    fn is_strict(&self) -> bool {
+    /// Returns true in a DENY policy, where failing closed means that a condition that cannot be checked counts as
+    /// matched.
+    fn unknown_matches(&self) -> bool {
         self.policy.spec.action == AuthorizationAction::Deny
     }
 
-    /// "Fields in the source are ANDed together." Whom neither an address nor a certificate tells has no name, so it fits only
-    /// what names are excluded by.
-    fn is_from(&self, source: &Source) -> bool {
+    /// "Fields in the source are ANDed together." A client that neither its address nor a certificate identifies has no
+    /// name. It satisfies negative conditions such as `notPrincipals`, but no positive ones.
+    fn matches_source(&self, source: &Source) -> bool {
         let has = |nets: &[Cidr]| nets.iter().any(|net| net.contains(self.flow.from));
         let by_certificate = self.by_certificate().into_iter().map(Some);
         (source.ip_blocks.is_empty() || has(&source.ip_blocks))
             && !has(&source.not_ip_blocks)
-            && (source.others.is_empty() || self.is_strict())
+            && (source.others.is_empty() || self.unknown_matches())
             && [self.by_address(self.flow.from)].into_iter().chain(by_certificate).any(|client| {
                 let principal = client.and_then(Client::principal).unwrap_or_default();
                 let namespace = client.map_or("", |client| client.namespace.as_str());
-                let is_account = |asked: &str| client.is_some_and(|client| self.is_account(asked, client));
-                is_one_of(&source.principals, &source.not_principals, |asked| fits(asked, &principal))
-                    && is_one_of(&source.namespaces, &source.not_namespaces, |asked| fits(asked, namespace))
-                    && is_one_of(&source.service_accounts, &source.not_service_accounts, is_account)
+                let is_account =
+                    |pattern: &str| client.is_some_and(|client| self.is_account(pattern, client));
+                is_one_of(&source.principals, &source.not_principals, |pattern| {
+                    matches_pattern(pattern, &principal)
+                }) && is_one_of(&source.namespaces, &source.not_namespaces, |pattern| {
+                    matches_pattern(pattern, namespace)
+                }) && is_one_of(&source.service_accounts, &source.not_service_accounts, is_account)
             })
     }
 
@@ -144,36 +150,38 @@ impl<'a> Question<'a> {
     }
 
     fn by_certificate(&self) -> Option<Client<'a>> {
-        let account = self.call.account.filter(|_| self.cluster.is_told_by_certificate(self.flow.from))?;
+        let account =
+            self.proxy_view.account.filter(|_| self.cluster.accepts_certificate_from(self.flow.from))?;
         Some(Client { namespace: account.namespace.as_ref()?, account: Some(&account.name) })
     }
 
-    /// Accounts are written `NAMESPACE/ACCOUNT`, or `ACCOUNT` if they are in the namespace of the policy.
-    fn is_account(&self, asked: &str, client: Client<'_>) -> bool {
+    /// Matches a service account given as `NAMESPACE/ACCOUNT`, or as `ACCOUNT` in the policy's namespace.
+    fn is_account(&self, pattern: &str, client: Client<'_>) -> bool {
         let own = self.policy.metadata.namespace.as_str();
-        let (namespace, account) = asked.split_once('/').unwrap_or((own, asked));
+        let (namespace, account) = pattern.split_once('/').unwrap_or((own, pattern));
         client.namespace.as_str() == namespace && client.account.is_some_and(|it| it.as_str() == account)
     }
 
-    /// "Fields in the operation are ANDed together." Ports are those of connections, all else is of HTTP.
-    fn is_to(&self, operation: &Operation) -> bool {
+    /// "Fields in the operation are ANDed together." Ports are matched against the connection, and all other fields
+    /// against the HTTP request.
+    fn matches_operation(&self, operation: &Operation) -> bool {
         let Operation { hosts, not_hosts, methods, not_methods, paths, not_paths, ports, not_ports, others } =
             operation;
         let of_http = [hosts, not_hosts, methods, not_methods, paths, not_paths];
-        let is_asked = of_http.iter().any(|texts| !texts.is_empty());
-        let is_request = match self.call.http {
-            Some(request) => is_operation(operation, request, self.is_strict()),
-            None => !is_asked || self.is_strict(),
+        let has_http_condition = of_http.iter().any(|texts| !texts.is_empty());
+        let is_request = match self.proxy_view.http {
+            Some(request) => matches_http_operation(operation, request, self.unknown_matches()),
+            None => !has_http_condition || self.unknown_matches(),
         };
         is_request
             && (ports.is_empty() || ports.contains(&self.flow.port))
             && !not_ports.contains(&self.flow.port)
-            && (others.is_empty() || self.is_strict())
+            && (others.is_empty() || self.unknown_matches())
     }
 }
 
 impl Client<'_> {
-    /// What its certificate says, or would say.
+    /// Returns the principal that the client's certificate has, or would have.
     fn principal(self) -> Option<String> {
         Some(format!("{TRUST_DOMAIN}/ns/{}/sa/{}", self.namespace, self.account?))
     }

@@ -1,4 +1,4 @@
-//! The order in which policies of all languages are asked.
+//! Evaluates Kubernetes, Calico and Istio policies together, in tier order.
 
 use std::net::IpAddr;
 
@@ -11,26 +11,26 @@ use tartan_objects::cluster_policy::{ClusterNetworkPolicy, ClusterTier};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::Direction;
 
-use super::known::{Heritage, Known};
-use super::{Call, Cluster, Flow, Pod, Question, calico, cluster_policy, istio};
+use super::labelled::{LabelSource, Labelled};
+use super::{Cluster, Flow, Pod, ProxyView, RuleMatcher, calico, cluster_policy, istio};
 
 /// TCP's number (IANA, "Assigned Internet Protocol Numbers").
 pub(super) const TCP: u8 = 6;
-/// The profile that is there without an object: it allows everything.
-const ALLOWS_ALL: &str = "projectcalico-default-allow";
-/// The place of Kubernetes' NetworkPolicies in the tier `default`.
-const OF_NETWORK_POLICIES: f64 = 1000.0;
+/// The built-in profile that allows all traffic. It exists without a Profile object.
+const DEFAULT_ALLOW_PROFILE: &str = "projectcalico-default-allow";
+/// The `order` of Kubernetes NetworkPolicies within the tier `default`.
+const NETWORK_POLICY_ORDER: f64 = 1000.0;
 
-/// What becomes of a flow in a cluster by all policies that are in force for traffic of pods and of the nodes themselves. The
-/// stages `Forwarded`, `BeforeDnat` and `Untracked` of host endpoints are left out.
+/// Returns the verdict of all enforced policies for a flow between pods, nodes or external addresses. The host endpoint
+/// stages `Forwarded`, `BeforeDnat` and `Untracked` are not modeled.
 ///
-/// In a cluster with a service mesh it is a connection in which the client shows no certificate, and speaks no HTTP.
+/// In a service mesh, the flow is treated as a non-HTTP connection without a client certificate.
 pub fn verdict(cluster: &Cluster, flow: &Flow) -> Verdict {
-    verdict_of_call(cluster, flow, None, None)
+    request_verdict(cluster, flow, None, None)
 }
 
-/// The same of a call in the connection: with this request, by a client whose certificate names this service account.
-pub fn verdict_of_call(
+/// Returns the verdict for one request on a connection. `account` is the service account in the client's certificate.
+pub fn request_verdict(
     cluster: &Cluster,
     flow: &Flow,
     http: Option<&HttpRequest>,
@@ -39,25 +39,26 @@ pub fn verdict_of_call(
     if cluster.exemption(flow).is_some() {
         return Verdict::Allow;
     }
-    let sees_calls = cluster.service_mesh && flow.protocol == TCP;
+    let sees_requests = cluster.service_mesh && flow.protocol == TCP;
     let has_proxy = cluster.pod_at(flow.to).is_some_and(|pod| pod.has_proxy);
-    let call = if sees_calls && has_proxy { Call { http, account } } else { Call::default() };
-    let egress = side(cluster, flow, Call::default(), Direction::Egress);
-    let ingress = side(cluster, flow, call, Direction::Ingress);
-    // Both gates have to agree.
-    egress.max(ingress).max(istio::verdict(cluster, flow, call))
+    let proxy_view =
+        if sees_requests && has_proxy { ProxyView { http, account } } else { ProxyView::default() };
+    let egress = side(cluster, flow, ProxyView::default(), Direction::Egress);
+    let ingress = side(cluster, flow, proxy_view, Direction::Ingress);
+    // Both the network policies and Istio's policies must allow the request.
+    egress.max(ingress).max(istio::verdict(cluster, flow, proxy_view))
 }
 
-/// The same by the policies of one end only: of what the client sends, or the server receives. The two may see other addresses of the
-/// client.
+/// Returns the verdict of one end only: the client's egress policies or the server's ingress policies. This is needed
+/// because the two ends may see different client addresses.
 pub fn verdict_of_end(cluster: &Cluster, flow: &Flow, direction: Direction) -> Verdict {
     match cluster.exemption(flow) {
         Some(_) => Verdict::Allow,
-        None => side(cluster, flow, Call::default(), direction),
+        None => side(cluster, flow, ProxyView::default(), direction),
     }
 }
 
-/// Whom policies are about.
+/// An endpoint that policies can select.
 enum Endpoint<'a> {
     Pod(&'a Pod),
     Host(&'a HostEndpoint),
@@ -67,127 +68,132 @@ enum Endpoint<'a> {
 struct Tier {
     order: Order,
     name: String,
-    /// What becomes of flows that its policies leave open.
+    /// The action for flows that no rule in the tier decides.
     end: RuleAction,
 }
 
-/// What a policy that is about an endpoint says of a flow. Policies are asked in the order of the fields.
+/// The result of one policy that selects the endpoint. The derived ordering, field by field, is the order in which
+/// policies are evaluated.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Opinion<'a> {
+struct PolicyResult<'a> {
     tier: Tier,
     order: Order,
     name: &'a Name,
     namespace: Option<&'a Name>,
-    /// None for Kubernetes' NetworkPolicy, which is the first.
+    /// None for a Kubernetes NetworkPolicy, which therefore sorts first.
     kind: Option<PolicyObjectKind>,
     action: Option<RuleAction>,
 }
 
-/// What one end says. The tiers are asked one by one: those in which a policy is about the endpoint end with their default
-/// action if none of these decides, all others say nothing. `Pass` leads to the next tier, by a rule or at the end.
-fn side(cluster: &Cluster, flow: &Flow, call: Call<'_>, direction: Direction) -> Verdict {
+/// Returns the verdict at one end of a flow. Tiers are evaluated in order, and a tier is skipped if none of its
+/// policies selects the endpoint. If no rule in a tier decides, the tier's default action applies. `Pass`, from a rule
+/// or as the default action, continues with the next tier.
+fn side(cluster: &Cluster, flow: &Flow, proxy_view: ProxyView<'_>, direction: Direction) -> Verdict {
     let (own, other) = match direction {
         Direction::Egress => (flow.from, flow.to),
         Direction::Ingress => (flow.to, flow.from),
     };
     let Some(endpoint) = cluster.endpoint_at(own) else { return Verdict::Allow };
-    let asked = Asked { cluster, flow, call, direction, other, endpoint };
-    let mut opinions = asked.opinions();
-    opinions.sort_unstable();
-    for of_tier in opinions.chunk_by(|one, next| one.tier == next.tier) {
-        let decided = of_tier.iter().find_map(|opinion| opinion.action);
-        match decided.or_else(|| of_tier.first().map(|opinion| opinion.tier.end)) {
+    let evaluator = SideEvaluator { cluster, flow, proxy_view, direction, other, endpoint };
+    let mut results = evaluator.results();
+    results.sort_unstable();
+    for of_tier in results.chunk_by(|one, next| one.tier == next.tier) {
+        let decided = of_tier.iter().find_map(|result| result.action);
+        match decided.or_else(|| of_tier.first().map(|result| result.tier.end)) {
             Some(RuleAction::Allow) => return Verdict::Allow,
             Some(RuleAction::Deny) => return Verdict::Deny,
             Some(RuleAction::Pass | RuleAction::Log) | None => {}
         }
     }
-    asked.behind_all_tiers()
+    evaluator.default_verdict()
 }
 
-/// What one end of a flow asks.
-struct Asked<'a> {
+/// Evaluates the policies at one end of a flow.
+struct SideEvaluator<'a> {
     cluster: &'a Cluster,
     flow: &'a Flow,
-    call: Call<'a>,
+    proxy_view: ProxyView<'a>,
     direction: Direction,
-    /// The address at the other end.
+    /// The peer's address.
     other: IpAddr,
     endpoint: Endpoint<'a>,
 }
 
-impl<'a> Asked<'a> {
-    fn opinions(&self) -> Vec<Opinion<'a>> {
+impl<'a> SideEvaluator<'a> {
+    fn results(&self) -> Vec<PolicyResult<'a>> {
         let others = self.cluster.objects.iter().filter_map(|object| match object {
             PolicyObject::CalicoNetworkPolicy(policy) => {
                 let metadata = &policy.metadata;
-                self.of_calico(object, &policy.spec, &metadata.name, Some(&metadata.namespace))
+                self.evaluate_calico(object, &policy.spec, &metadata.name, Some(&metadata.namespace))
             }
             PolicyObject::GlobalNetworkPolicy(policy) => {
-                self.of_calico(object, &policy.spec, &policy.metadata.name, None)
+                self.evaluate_calico(object, &policy.spec, &policy.metadata.name, None)
             }
-            PolicyObject::ClusterNetworkPolicy(policy) => self.of_cluster_policy(policy),
+            PolicyObject::ClusterNetworkPolicy(policy) => self.evaluate_cluster_policy(policy),
             _ => None,
         });
-        self.of_kubernetes().into_iter().chain(others).collect()
+        self.evaluate_kubernetes().into_iter().chain(others).collect()
     }
 
-    fn of_kubernetes(&self) -> Vec<Opinion<'a>> {
+    fn evaluate_kubernetes(&self) -> Vec<PolicyResult<'a>> {
         let Endpoint::Pod(pod) = self.endpoint else { return Vec::new() };
-        let question = Question { cluster: self.cluster, flow: self.flow, other: self.other };
+        let matcher = RuleMatcher { cluster: self.cluster, flow: self.flow, other: self.other };
         let isolating = self.cluster.isolating(pod, self.direction).into_iter();
-        let opinions = isolating.map(|policy| Opinion {
+        let results = isolating.map(|policy| PolicyResult {
             tier: self.cluster.tier("default"),
-            order: Order::from(OF_NETWORK_POLICIES),
+            order: Order::from(NETWORK_POLICY_ORDER),
             name: &policy.metadata.name,
             namespace: Some(&policy.metadata.namespace),
             kind: None,
-            action: (!question.grants(policy, self.direction).is_empty()).then_some(RuleAction::Allow),
+            action: (!matcher.allowing_rules(policy, self.direction).is_empty()).then_some(RuleAction::Allow),
         });
-        opinions.collect()
+        results.collect()
     }
 
-    fn of_calico(
+    fn evaluate_calico(
         &self,
         object: &PolicyObject,
         spec: &CalicoPolicySpec,
         name: &'a Name,
         namespace: Option<&'a Name>,
-    ) -> Option<Opinion<'a>> {
+    ) -> Option<PolicyResult<'a>> {
         let is_of_another_stage = spec.do_not_track || spec.pre_dnat;
-        if is_of_another_stage || !spec.types.contains(&self.direction) || !self.is_about(spec, namespace) {
+        if is_of_another_stage
+            || !spec.types.contains(&self.direction)
+            || !self.selects_endpoint(spec, namespace)
+        {
             return None;
         }
         let rules = match self.direction {
             Direction::Ingress => &spec.ingress,
             Direction::Egress => &spec.egress,
         };
-        Some(Opinion {
+        Some(PolicyResult {
             tier: self.cluster.tier(spec.tier.as_ref().map_or("default", Name::as_str)),
             order: spec.order,
             name,
             namespace,
             kind: Some(object.kind()),
-            action: calico::decision(self.cluster, self.flow, self.call, rules, namespace),
+            action: calico::decision(self.cluster, self.flow, self.proxy_view, rules, namespace),
         })
     }
 
-    fn is_about(&self, spec: &CalicoPolicySpec, namespace: Option<&Name>) -> bool {
-        let known = match self.endpoint {
-            Endpoint::Pod(pod) => Known::pod(self.cluster, pod),
-            Endpoint::Host(host) => Known::host(self.cluster, host),
+    fn selects_endpoint(&self, spec: &CalicoPolicySpec, namespace: Option<&Name>) -> bool {
+        let labelled = match self.endpoint {
+            Endpoint::Pod(pod) => Labelled::pod(self.cluster, pod),
+            Endpoint::Host(host) => Labelled::host(self.cluster, host),
         };
-        let inherits = |from: Heritage, selector: &Option<ObjectSelector>| {
-            selector.iter().all(|selector| known.inherits(from, selector.selector()))
+        let inherits = |from: LabelSource, selector: &Option<ObjectSelector>| {
+            selector.iter().all(|selector| labelled.inherits(from, selector.selector()))
         };
-        namespace.is_none_or(|namespace| known.is_in(namespace))
-            && spec.selector.iter().all(|selector| known.matches(selector))
-            && inherits(Heritage::Namespace, &spec.namespace_selector)
-            && inherits(Heritage::Account, &spec.service_account_selector)
+        namespace.is_none_or(|namespace| labelled.is_in(namespace))
+            && spec.selector.iter().all(|selector| labelled.matches(selector))
+            && inherits(LabelSource::Namespace, &spec.namespace_selector)
+            && inherits(LabelSource::Account, &spec.service_account_selector)
     }
 
-    /// These deny nothing but by their rules.
-    fn of_cluster_policy(&self, policy: &'a ClusterNetworkPolicy) -> Option<Opinion<'a>> {
+    /// Evaluates a ClusterNetworkPolicy. Selecting a pod does not isolate it: only an explicit rule denies traffic.
+    fn evaluate_cluster_policy(&self, policy: &'a ClusterNetworkPolicy) -> Option<PolicyResult<'a>> {
         let Endpoint::Pod(pod) = self.endpoint else { return None };
         let spec = &policy.spec;
         let rules = match self.direction {
@@ -198,7 +204,7 @@ impl<'a> Asked<'a> {
             ClusterTier::Admin => "kube-admin",
             ClusterTier::Baseline => "kube-baseline",
         };
-        self.cluster.is_subject(&spec.subject, pod).then(|| Opinion {
+        self.cluster.is_subject(&spec.subject, pod).then(|| PolicyResult {
             tier: self.cluster.tier(tier),
             order: Order::from(f64::from(spec.priority)),
             name: &policy.metadata.name,
@@ -208,18 +214,19 @@ impl<'a> Asked<'a> {
         })
     }
 
-    /// What is left open is allowed to pods. Host endpoints have profiles, and what none of these allows is denied.
-    fn behind_all_tiers(&self) -> Verdict {
+    /// Returns the verdict for a flow that no tier decided. A pod allows it. A host endpoint denies it unless one of
+    /// its profiles allows it.
+    fn default_verdict(&self) -> Verdict {
         let Endpoint::Host(host) = self.endpoint else { return Verdict::Allow };
         let decide = |name: &Name| {
             let rules = match self.cluster.profile(name) {
                 Some(profile) if self.direction == Direction::Ingress => &profile.ingress,
                 Some(profile) => &profile.egress,
-                None if name.as_str() == ALLOWS_ALL => return Some(RuleAction::Allow),
-                // One that does not exist denies everything.
+                None if name.as_str() == DEFAULT_ALLOW_PROFILE => return Some(RuleAction::Allow),
+                // A missing profile denies everything.
                 None => return Some(RuleAction::Deny),
             };
-            let action = calico::decision(self.cluster, self.flow, self.call, rules, None);
+            let action = calico::decision(self.cluster, self.flow, self.proxy_view, rules, None);
             action.filter(|action| *action != RuleAction::Pass)
         };
         match host.spec.profiles.iter().find_map(decide) {
@@ -230,7 +237,8 @@ impl<'a> Asked<'a> {
 }
 
 impl Cluster {
-    /// The pod at an address, or the host endpoint of the node there: one of a single link goes before one of all.
+    /// Returns the pod at an address, or else the host endpoint of the node that has the address. A host endpoint for
+    /// one interface takes precedence over one for all interfaces.
     fn endpoint_at(&self, address: IpAddr) -> Option<Endpoint<'_>> {
         if let Some(pod) = self.pod_at(address) {
             return Some(Endpoint::Pod(pod));
@@ -246,7 +254,8 @@ impl Cluster {
         host.map(Endpoint::Host)
     }
 
-    /// Some tiers are there without an object, and any other that lacks one is the last.
+    /// Returns the tier with this name. Built-in tiers exist without a Tier object. Any other tier without an object is
+    /// ordered last.
     fn tier(&self, name: &str) -> Tier {
         let written = self.objects.iter().find_map(|object| match object {
             PolicyObject::Tier(tier) if tier.metadata.name.as_str() == name => Some(&tier.spec),

@@ -1,4 +1,4 @@
-//! The stories of `cases`, told to an engine step by step.
+//! Runs the cases from `tartan_oracle::cases` against the engine, step by step.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,38 +15,38 @@ use tartan_oracle::reference::{Flow, number_of};
 use tartan_policy::form::{Endpoint, NamedPort};
 use tartan_policy::{Changes, explain, host_endpoint};
 
-use crate::tables::{Book, Tables, Who};
+use crate::tables::{Book, EndpointKey, Tables};
 
-/// Labels by what has them, and by their names.
+/// Labels by pod or namespace name.
 type LabelsOf = BTreeMap<String, BTreeMap<String, String>>;
 
-/// What is wrong with the engine, by all stories and both families.
-pub(crate) fn tell_all() -> Vec<String> {
+/// Runs all cases in both address families, and returns a message for each failed expectation.
+pub(crate) fn run_all() -> Vec<String> {
     let of_family = |family| {
         let cases = cases::load(&|name| range(family, name));
-        cases.iter().flat_map(|case| Scene::new(family).tell(case)).collect::<Vec<_>>()
+        cases.iter().flat_map(|case| CaseRunner::new(family).run(case)).collect::<Vec<_>>()
     };
     Family::ALL.into_iter().flat_map(of_family).collect()
 }
 
-/// The pods of the world, in its order, on one node with all others.
-struct Scene {
+/// The state of one running case. The engine treats all pods as local, as if they ran on one node.
+struct CaseRunner {
     family: Family,
     book: Book,
     tables: Tables,
     pods: LabelsOf,
     namespaces: LabelsOf,
-    /// What was applied of pods: their service accounts, and their own names for ports.
+    /// Pod objects that the case has applied. They supply service accounts and named ports.
     objects: BTreeMap<String, PodObject>,
-    /// The names of host endpoints that there have been.
+    /// Names of the host endpoints seen so far. A name's index is its endpoint key.
     hosts: Vec<String>,
 }
 
-impl Scene {
-    fn new(family: Family) -> Scene {
+impl CaseRunner {
+    fn new(family: Family) -> CaseRunner {
         let label = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
         let short = |pod: &str| pod.split_once('/').unwrap().1.to_owned();
-        let mut scene = Scene {
+        let mut runner = CaseRunner {
             family,
             book: Book::default(),
             tables: Tables::default(),
@@ -55,13 +55,13 @@ impl Scene {
             objects: BTreeMap::new(),
             hosts: Vec::new(),
         };
-        world::pods().for_each(|pod| scene.set_pod(&pod));
-        NAMESPACES.iter().for_each(|name| scene.set_namespace(name));
-        scene
+        world::pods().for_each(|pod| runner.set_pod(&pod));
+        NAMESPACES.iter().for_each(|name| runner.set_namespace(name));
+        runner
     }
 
-    fn tell(mut self, case: &Case) -> Vec<String> {
-        let mut wrong = Vec::new();
+    fn run(mut self, case: &Case) -> Vec<String> {
+        let mut failures = Vec::new();
         for step in &case.steps {
             match step {
                 Step::Apply(objects) => objects.iter().for_each(|object| self.apply(object)),
@@ -76,17 +76,17 @@ impl Scene {
                 }
                 Step::Expect(expectation) => {
                     let at = format!("{} by {}, line {}", case.name, self.family, expectation.line);
-                    wrong.extend(self.differences(expectation).map(|cell| format!("{at}: {cell}")));
+                    failures.extend(self.differences(expectation).map(|cell| format!("{at}: {cell}")));
                 }
             }
         }
-        wrong
+        failures
     }
 
-    fn take(&mut self, changes: &Changes<Who>) {
-        self.tables.take(&self.book, changes);
+    fn apply_changes(&mut self, changes: &Changes<EndpointKey>) {
+        self.tables.apply_changes(&self.book, changes);
         let settled = self.book.settle();
-        self.tables.take(&self.book, &settled);
+        self.tables.apply_changes(&self.book, &settled);
     }
 
     fn set_pod(&mut self, pod: &str) {
@@ -120,14 +120,14 @@ impl Scene {
             has_proxy: false,
         };
         let at = world::pods().position(|known| known == pod).unwrap();
-        let changes = self.book.set_endpoint(&Who::Pod(at), Some(endpoint));
-        self.take(&changes);
+        let changes = self.book.set_endpoint(&EndpointKey::Pod(at), Some(endpoint));
+        self.apply_changes(&changes);
     }
 
     fn set_namespace(&mut self, name: &str) {
         let labels = self.namespaces.get(name).cloned();
         let changes = self.book.set_namespace(&name.parse().unwrap(), labels);
-        self.take(&changes);
+        self.apply_changes(&changes);
     }
 
     fn apply(&mut self, object: &Object) {
@@ -143,8 +143,8 @@ impl Scene {
                     PolicyObject::HostEndpoint(host) => {
                         let node = [address(self.family, &format!("node:{}", host.spec.node))];
                         let endpoint = host_endpoint(&host.spec, &host.metadata.labels, &node, true);
-                        let who = self.host(&name);
-                        self.book.set_endpoint(&who, Some(endpoint))
+                        let endpoint_key = self.host(&name);
+                        self.book.set_endpoint(&endpoint_key, Some(endpoint))
                     }
                     _ => self.book.settle(),
                 }
@@ -159,28 +159,28 @@ impl Scene {
                 self.objects.insert(name.clone(), pod.clone().into());
                 return self.set_pod(&name);
             }
-            other => panic!("no story is about {}", other.kind()),
+            other => panic!("cases cannot apply a {}", other.kind()),
         };
-        self.take(&changes);
+        self.apply_changes(&changes);
     }
 
     fn delete(&mut self, kind: ObjectKind, name: &str) {
         match kind {
             ObjectKind::NetworkPolicy => self.book.put_network_policy(&name.parse().unwrap(), None),
             ObjectKind::Policy(kind) => self.book.put(kind, &name.parse().unwrap(), None),
-            other => panic!("no story is about {other}"),
+            other => panic!("cases cannot delete a {other}"),
         }
-        let who = self.host(name);
-        let changes = self.book.set_endpoint(&who, None);
-        self.take(&changes);
+        let endpoint_key = self.host(name);
+        let changes = self.book.set_endpoint(&endpoint_key, None);
+        self.apply_changes(&changes);
     }
 
-    fn host(&mut self, name: &str) -> Who {
+    fn host(&mut self, name: &str) -> EndpointKey {
         let at = self.hosts.iter().position(|known| known == name).unwrap_or(self.hosts.len());
         if at == self.hosts.len() {
             self.hosts.push(name.to_owned());
         }
-        Who::Host(at)
+        EndpointKey::Host(at)
     }
 
     fn differences<'a>(&'a self, expectation: &'a Expectation) -> impl Iterator<Item = String> + 'a {
@@ -204,7 +204,7 @@ impl Scene {
             Probe::Message(kind, code) => message(kind, code),
         };
         let client_port = expectation.client_port.unwrap_or(explain::USUAL_CLIENT_PORT);
-        let [from, to] = [from, to].map(|place| address(self.family, place));
+        let [from, to] = [from, to].map(|location| address(self.family, location));
         Flow { from, to, protocol, port, client_port }
     }
 }
@@ -216,21 +216,22 @@ fn relabel(labels: &mut BTreeMap<String, String>, key: &str, value: Option<&Stri
     };
 }
 
-/// What no policy forbids: a pod reaches itself, and its node.
+/// Returns true for traffic that is exempt from policy: from a location to itself, or between a pod and its own node.
 fn is_exempt(from: &str, to: &str) -> bool {
-    let node_of = |place: &str| match (place.strip_prefix("node:"), place.split_once('/')) {
+    let node_of = |location: &str| match (location.strip_prefix("node:"), location.split_once('/')) {
         (Some(node), _) => Some(node.to_owned()),
         (None, Some((_, pod))) => Some(world::node_of(pod).to_owned()),
         (None, None) => None,
     };
-    let has_node = [from, to].iter().any(|place| place.starts_with("node:"));
+    let has_node = [from, to].iter().any(|location| location.starts_with("node:"));
     from == to || (has_node && node_of(from) == node_of(to))
 }
 
-/// Pods are at 10.0.0.1 to 10.0.0.9, or fd00::1 and so on; others are elsewhere.
-fn address(family: Family, place: &str) -> IpAddr {
-    let at = world::places().iter().position(|known| known == place).unwrap() + 1;
-    let address = match (family, place) {
+/// Returns a location's address. Pods have 10.0.0.1 to 10.0.0.9, or fd00::1 to fd00::9. Nodes and `outside` are in
+/// other ranges.
+fn address(family: Family, location: &str) -> IpAddr {
+    let at = world::locations().iter().position(|known| known == location).unwrap() + 1;
+    let address = match (family, location) {
         (Family::Ipv4, OUTSIDE) => "203.0.113.7".to_owned(),
         (Family::Ipv6, OUTSIDE) => "2001:db8::7".to_owned(),
         (Family::Ipv4, _) if at > 9 => format!("192.0.2.{at}"),
@@ -246,6 +247,6 @@ fn range(family: Family, name: &str) -> String {
         (family, "everything") => Cidr::everything(family).to_string(),
         (Family::Ipv4, "pods") => "10.0.0.0/24".to_owned(),
         (Family::Ipv6, "pods") => "fd00::/64".to_owned(),
-        (family, place) => Cidr::host(address(family, place)).to_string(),
+        (family, location) => Cidr::host(address(family, location)).to_string(),
     }
 }

@@ -1,4 +1,4 @@
-//! What holds for every selector.
+//! Property tests for parsing, printing and matching selectors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,8 @@ fn value() -> impl Strategy<Value = String> {
     prop::sample::select(vec!["", "a", "b", "ab", "with \"quotes\"", "it's", "ünï", "a, b}"]).prop_map_into()
 }
 
-/// As the parser makes them: nothing is negated twice, and what is joined are two or more.
+/// Generates selectors in the form that the parser produces: no double negation, and at least two operands in each AND
+/// and OR.
 fn selector() -> impl Strategy<Value = Selector> {
     let set = || prop::collection::btree_set(value(), 0..4);
     let leaf = prop_oneof![
@@ -46,8 +47,8 @@ fn labels() -> impl Strategy<Value = BTreeMap<String, String>> {
     prop::collection::btree_map(label(), value(), 0..5)
 }
 
-/// The meaning, written a second time: a selector as the set of those of some endpoints that it picks.
-fn picked(selector: &Selector, endpoints: &[BTreeMap<String, String>]) -> BTreeSet<usize> {
+/// An independent implementation of selectors, using set operations. Returns the indexes of the matching endpoints.
+fn matching_indexes(selector: &Selector, endpoints: &[BTreeMap<String, String>]) -> BTreeSet<usize> {
     let everyone: BTreeSet<usize> = (0..endpoints.len()).collect();
     let with = |label: &str, holds: &dyn Fn(&String) -> bool| {
         let has = |at: &usize| endpoints.get(*at).unwrap().get(label).is_some_and(holds);
@@ -67,21 +68,23 @@ fn picked(selector: &Selector, endpoints: &[BTreeMap<String, String>]) -> BTreeS
         Selector::Contains(l, v) => with(l, &|found| found.contains(v.as_str())),
         Selector::StartsWith(l, v) => with(l, &|found| found.starts_with(v.as_str())),
         Selector::EndsWith(l, v) => with(l, &|found| found.ends_with(v.as_str())),
-        Selector::Not(inner) => &everyone - &picked(inner, endpoints),
-        Selector::And(all) => all.iter().fold(everyone, |left, one| &left & &picked(one, endpoints)),
-        Selector::Or(any) => any.iter().flat_map(|one| picked(one, endpoints)).collect(),
+        Selector::Not(inner) => &everyone - &matching_indexes(inner, endpoints),
+        Selector::And(all) => {
+            all.iter().fold(everyone, |left, one| &left & &matching_indexes(one, endpoints))
+        }
+        Selector::Or(any) => any.iter().flat_map(|one| matching_indexes(one, endpoints)).collect(),
     }
 }
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(selector in selector()) {
+    fn printed_selector_parses_back(selector in selector()) {
         let text = selector.to_string();
         prop_assert_eq!(text.parse::<Selector>(), Ok(selector), "{}", text);
     }
 
     #[test]
-    fn reading_never_panics_and_what_is_read_has_one_form(text in "[ \t!&|(){},='\"a-z0-9./_-]{0,40}|\\PC{0,40}") {
+    fn parsing_never_panics_and_printing_is_canonical(text in "[ \t!&|(){},='\"a-z0-9./_-]{0,40}|\\PC{0,40}") {
         if let Ok(selector) = text.parse::<Selector>() {
             let written = selector.to_string();
             prop_assert_eq!(written.parse::<Selector>().unwrap().to_string(), written);
@@ -89,19 +92,19 @@ proptest! {
     }
 
     #[test]
-    fn it_picks_what_sets_say(selector in selector(), endpoints in prop::collection::vec(labels(), 0..8)) {
+    fn matching_agrees_with_set_operations(selector in selector(), endpoints in prop::collection::vec(labels(), 0..8)) {
         let found: BTreeSet<usize> = (0..endpoints.len()).filter(|at| {
             let labels = endpoints.get(*at).unwrap();
-            selector.matches(&Seen(labels))
+            selector.matches(&LinearLabels(labels))
         }).collect();
-        prop_assert_eq!(found, picked(&selector, &endpoints));
+        prop_assert_eq!(found, matching_indexes(&selector, &endpoints));
     }
 }
 
-/// Labels by another road than the map's own.
-struct Seen<'a>(&'a BTreeMap<String, String>);
+/// A second implementation of `Labels`, which does not use the map's own lookup.
+struct LinearLabels<'a>(&'a BTreeMap<String, String>);
 
-impl Labels for Seen<'_> {
+impl Labels for LinearLabels<'_> {
     fn label(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(label, _)| *label == name).map(|(_, value)| value.as_str())
     }

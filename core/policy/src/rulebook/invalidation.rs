@@ -1,32 +1,32 @@
-//! What answers about calls no longer hold.
+//! Tracks which cached answers to proxies' authorization checks have become stale.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Whose calls may be judged otherwise than before. The kernel's rows do not show that: a rule that asks for another path changes
-/// none.
+/// The connections whose HTTP requests may now get a different verdict. This cannot be derived from changes to the
+/// kernel's rules: changing the path in an HTTP rule, for example, changes nothing in the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Touched {
-    /// Those with one of these addresses at either end.
+    /// Connections whose client or server has one of these addresses.
     Addresses(BTreeSet<IpAddr>),
-    /// All.
+    /// All connections.
     All,
 }
 
 impl Default for Touched {
-    /// Nobody's.
+    /// No connection is affected.
     fn default() -> Touched {
         Touched::Addresses(BTreeSet::new())
     }
 }
 
 impl Touched {
-    /// Whether they are nobody's.
+    /// Returns true if no connection is affected.
     pub fn is_empty(&self) -> bool {
         matches!(self, Touched::Addresses(addresses) if addresses.is_empty())
     }
 
-    /// Adds others.
+    /// Adds the connections that `more` covers.
     pub fn extend(&mut self, more: Touched) {
         match (self, more) {
             (Touched::Addresses(all), Touched::Addresses(more)) => all.extend(more),

@@ -1,4 +1,4 @@
-//! What holds for every judgement of the reference evaluator.
+//! Property tests for the reference evaluator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +13,25 @@ use tartan_objects::policy::{Direction, NetworkPolicy};
 use tartan_oracle::generate::objects::object;
 use tartan_oracle::generate::spec::{egress_rule, ingress_rule};
 use tartan_oracle::generate::{self, cluster, flow};
-use tartan_oracle::reference::{Cluster, Flow, Judgement, PolicyName, Side, judge, verdict, verdict_of_end};
+use tartan_oracle::reference::{
+    Cluster, Flow, NetworkPolicyVerdict, PolicyName, SideVerdict, evaluate_kubernetes, verdict,
+    verdict_of_end,
+};
 
 fn flows() -> impl Strategy<Value = Vec<Flow>> {
     prop::collection::vec(flow(), 32)
 }
 
-fn side(judgement: &Judgement, direction: Direction) -> &Side {
+fn side(result: &NetworkPolicyVerdict, direction: Direction) -> &SideVerdict {
     match direction {
-        Direction::Ingress => &judgement.ingress,
-        Direction::Egress => &judgement.egress,
+        Direction::Ingress => &result.ingress,
+        Direction::Egress => &result.egress,
     }
 }
 
-fn without(cluster: &Cluster, leaves: impl Fn(&NetworkPolicy) -> bool) -> Cluster {
+fn without(cluster: &Cluster, is_removed: impl Fn(&NetworkPolicy) -> bool) -> Cluster {
     let mut cluster = cluster.clone();
-    cluster.policies.retain(|policy| !leaves(policy));
+    cluster.policies.retain(|policy| !is_removed(policy));
     cluster
 }
 
@@ -38,11 +41,11 @@ proptest! {
     #[test]
     fn without_policies_everything_is_allowed(cluster in cluster(), flows in flows()) {
         let free = without(&cluster, |_| true);
-        prop_assert!(flows.iter().all(|flow| judge(&free, flow).allowed()));
+        prop_assert!(flows.iter().all(|flow| evaluate_kubernetes(&free, flow).allowed()));
     }
 
     #[test]
-    fn both_ends_have_to_agree(cluster in cluster(), flows in flows()) {
+    fn both_ends_must_allow(cluster in cluster(), flows in flows()) {
         for flow in &flows {
             let ends = DIRECTIONS.map(|direction| verdict_of_end(&cluster, flow, direction));
             prop_assert_eq!(ends.into_iter().max(), Some(verdict(&cluster, flow)), "{:?}", flow);
@@ -50,7 +53,7 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_policies_tells_nothing(
+    fn policy_order_does_not_matter(
         (cluster, policies) in cluster().prop_flat_map(|cluster| {
             let policies = Just(cluster.policies.clone()).prop_shuffle();
             (Just(cluster), policies)
@@ -59,12 +62,12 @@ proptest! {
     ) {
         let other = Cluster { policies, ..cluster.clone() };
         for flow in &flows {
-            prop_assert_eq!(judge(&cluster, flow), judge(&other, flow));
+            prop_assert_eq!(evaluate_kubernetes(&cluster, flow), evaluate_kubernetes(&other, flow));
         }
     }
 
     #[test]
-    fn another_rule_never_forbids(
+    fn adding_a_rule_never_denies_more(
         cluster in cluster(), at in any::<prop::sample::Index>(),
         ingress in ingress_rule(), egress in egress_rule(), flows in flows(),
     ) {
@@ -74,7 +77,10 @@ proptest! {
         policy.spec.ingress.push(ingress);
         policy.spec.egress.push(egress);
         for flow in &flows {
-            prop_assert!(judge(&more, flow).allowed() >= judge(&cluster, flow).allowed(), "{:?}", flow);
+            prop_assert!(
+                evaluate_kubernetes(&more, flow).allowed() >= evaluate_kubernetes(&cluster, flow).allowed(),
+                "{:?}", flow
+            );
         }
     }
 
@@ -85,47 +91,51 @@ proptest! {
         let spec = &mut at.get_mut(&mut strict.policies).spec;
         (spec.ingress, spec.egress) = (Vec::new(), Vec::new());
         for flow in &flows {
-            prop_assert!(judge(&strict, flow).allowed() <= judge(&cluster, flow).allowed(), "{:?}", flow);
+            prop_assert!(
+                evaluate_kubernetes(&strict, flow).allowed() <= evaluate_kubernetes(&cluster, flow).allowed(),
+                "{:?}", flow
+            );
         }
     }
 
     #[test]
-    fn a_direction_that_is_not_named_is_left_alone(cluster in cluster(), flows in flows()) {
+    fn policy_affects_only_its_policy_types(cluster in cluster(), flows in flows()) {
         for direction in DIRECTIONS {
             let named = without(&cluster, |policy| !policy.spec.policy_types.contains(&direction));
             for flow in &flows {
-                let (all, named) = (judge(&cluster, flow), judge(&named, flow));
+                let (all, named) = (evaluate_kubernetes(&cluster, flow), evaluate_kubernetes(&named, flow));
                 prop_assert_eq!(side(&all, direction), side(&named, direction));
             }
         }
     }
 
     #[test]
-    fn only_what_is_named_decides(cluster in cluster(), flows in flows()) {
+    fn reported_policies_suffice_for_the_verdict(cluster in cluster(), flows in flows()) {
         for (flow, direction) in flows.iter().flat_map(|flow| DIRECTIONS.map(|direction| (flow, direction))) {
-            let judged = judge(&cluster, flow);
-            let said = side(&judged, direction);
-            let named: BTreeSet<&PolicyName> = match said {
-                Side::Denied(policies) => policies.iter().collect(),
-                Side::Allowed(grants) => grants.iter().map(|grant| &grant.policy).collect(),
-                Side::Open | Side::Exempt(_) => BTreeSet::new(),
+            let result = evaluate_kubernetes(&cluster, flow);
+            let side_result = side(&result, direction);
+            let named: BTreeSet<&PolicyName> = match side_result {
+                SideVerdict::Denied(policies) => policies.iter().collect(),
+                SideVerdict::Allowed(allowing_rules) => allowing_rules.iter().map(|rule| &rule.policy).collect(),
+                SideVerdict::NotIsolated | SideVerdict::Exempt(_) => BTreeSet::new(),
             };
-            let alone = judge(&without(&cluster, |policy| !named.contains(&PolicyName::of(policy))), flow);
-            prop_assert_eq!(side(&alone, direction), said);
+            let reduced = without(&cluster, |policy| !named.contains(&PolicyName::of(policy)));
+            let alone = evaluate_kubernetes(&reduced, flow);
+            prop_assert_eq!(side(&alone, direction), side_result);
         }
     }
 
     #[test]
-    fn the_other_namespaces_policies_tell_nothing(cluster in cluster(), flows in flows()) {
+    fn policies_of_other_namespaces_do_not_affect_ingress(cluster in cluster(), flows in flows()) {
         for flow in &flows {
             let Some(pod) = cluster.pod_at(flow.to) else { continue };
             let own = without(&cluster, |policy| policy.metadata.namespace != pod.name.namespace);
-            prop_assert_eq!(judge(&own, flow).ingress, judge(&cluster, flow).ingress);
+            prop_assert_eq!(evaluate_kubernetes(&own, flow).ingress, evaluate_kubernetes(&cluster, flow).ingress);
         }
     }
 
     #[test]
-    fn pods_with_all_in_common_are_treated_alike(cluster in cluster(), flows in flows()) {
+    fn identical_pods_get_equal_verdicts(cluster in cluster(), flows in flows()) {
         let mut twins = cluster.clone();
         let blocks = |policy: &NetworkPolicy| format!("{policy:?}").contains("Block");
         twins.policies.retain(|policy| !blocks(policy));
@@ -137,15 +147,15 @@ proptest! {
             twin.addresses = vec![address];
             twins.pods.push(twin);
             if flow.from != flow.to {
-                let of_twin = judge(&twins, &Flow { from: address, ..*flow });
-                prop_assert_eq!(of_twin, judge(&twins, flow));
+                let of_twin = evaluate_kubernetes(&twins, &Flow { from: address, ..*flow });
+                prop_assert_eq!(of_twin, evaluate_kubernetes(&twins, flow));
             }
             twins.pods.pop();
         }
     }
 
     #[test]
-    fn what_is_generated_can_be_written(cluster in cluster()) {
+    fn generated_policies_round_trip_through_yaml(cluster in cluster()) {
         for policy in &cluster.policies {
             let text = serde_saphyr::to_string(policy).unwrap();
             prop_assert_eq!(&from_yaml::<NetworkPolicy>(&text).unwrap(), policy, "{}", text);
@@ -155,7 +165,8 @@ proptest! {
     }
 }
 
-/// The cluster with a policy that is asked before all others, about everybody and everything.
+/// Returns the cluster with an extra policy that is evaluated first and applies `action` to all traffic of all
+/// endpoints.
 fn with_first(cluster: &Cluster, action: RuleAction) -> Cluster {
     let rules = json!([{"action": action}]);
     let policy = json!({"tier": "zeroth", "ingress": rules, "egress": rules});
@@ -169,15 +180,15 @@ fn with_first(cluster: &Cluster, action: RuleAction) -> Cluster {
 
 proptest! {
     #[test]
-    fn network_policies_alone_end_as_they_are_judged(cluster in cluster(), flows in flows()) {
+    fn both_evaluators_agree_on_network_policies(cluster in cluster(), flows in flows()) {
         let alone = Cluster { objects: Vec::new(), ..cluster };
         for flow in &flows {
-            prop_assert_eq!(verdict(&alone, flow) == Verdict::Allow, judge(&alone, flow).allowed());
+            prop_assert_eq!(verdict(&alone, flow) == Verdict::Allow, evaluate_kubernetes(&alone, flow).allowed());
         }
     }
 
     #[test]
-    fn the_order_of_objects_tells_nothing(
+    fn object_order_does_not_matter(
         (cluster, objects) in cluster().prop_flat_map(|cluster| {
             let objects = Just(cluster.objects.clone()).prop_shuffle();
             (Just(cluster), objects)
@@ -203,7 +214,7 @@ proptest! {
     }
 
     #[test]
-    fn staged_policies_tell_nothing(cluster in cluster(), flows in flows()) {
+    fn staged_policies_have_no_effect(cluster in cluster(), flows in flows()) {
         let mut enforced = cluster.clone();
         enforced.objects.retain(|object| !object.kind().kind().starts_with("Staged"));
         for flow in &flows {
@@ -212,24 +223,24 @@ proptest! {
     }
 }
 
-/// Laws over random clusters say little if nearly all flows end alike.
+/// Checks the generators. The property tests would prove little if nearly all flows had the same result.
 #[test]
-fn random_flows_end_in_every_way() {
+fn generated_flows_cover_every_result() {
     let mut runner = TestRunner::deterministic();
     let mut ends: BTreeMap<(&str, &str), u32> = BTreeMap::new();
     let (mut denied, mut by_others) = (0, 0);
     for _ in 0..300 {
         let cluster = cluster().new_tree(&mut runner).unwrap().current();
         for flow in flows().new_tree(&mut runner).unwrap().current() {
-            let judged = judge(&cluster, &flow);
-            *ends.entry((word(&judged.egress), word(&judged.ingress))).or_default() += 1;
+            let result = evaluate_kubernetes(&cluster, &flow);
+            *ends.entry((word(&result.egress), word(&result.ingress))).or_default() += 1;
             let is_denied = verdict(&cluster, &flow) == Verdict::Deny;
             denied += u32::from(is_denied);
-            by_others += u32::from(is_denied == judged.allowed());
+            by_others += u32::from(is_denied == result.allowed());
         }
     }
     assert!((1000..8600).contains(&denied), "{denied} of 9600 are denied");
-    assert!(by_others > 300, "{by_others} end otherwise than by Kubernetes' policies");
+    assert!(by_others > 300, "{by_others} verdicts differ from NetworkPolicies alone");
     for word in ["open", "exempt", "allowed", "denied"] {
         let with_it = ends.iter().filter(|((egress, ingress), _)| *egress == word || *ingress == word);
         let count: u32 = with_it.map(|(_, count)| count).sum();
@@ -240,11 +251,11 @@ fn random_flows_end_in_every_way() {
     }
 }
 
-fn word(side: &Side) -> &'static str {
+fn word(side: &SideVerdict) -> &'static str {
     match side {
-        Side::Open => "open",
-        Side::Exempt(_) => "exempt",
-        Side::Allowed(_) => "allowed",
-        Side::Denied(_) => "denied",
+        SideVerdict::NotIsolated => "open",
+        SideVerdict::Exempt(_) => "exempt",
+        SideVerdict::Allowed(_) => "allowed",
+        SideVerdict::Denied(_) => "denied",
     }
 }

@@ -1,4 +1,5 @@
-//! What rules tell apart: addresses and ports, so that a few of them can be asked for all.
+//! Divides addresses and ports into classes that all rules treat alike, so that an analysis needs to evaluate only one
+//! sample of each class.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,48 +16,51 @@ use crate::ports::{ECHO, ICMP, WITH_PORTS};
 use crate::ranges::{AddressRanges, Point, cut, joined};
 use crate::waypoint;
 
-/// The most samples of addresses.
-const MOST_SAMPLES: usize = 10_000;
-/// Addresses that documentation uses (RFC 5737, RFC 3849), and so nobody.
-const NOBODY: [&str; 4] = ["198.51.100.1", "203.0.113.1", "192.0.2.1", "2001:db8::1"];
+/// Maximum number of sample addresses.
+const MAX_SAMPLES: usize = 10_000;
+/// Preferred samples for an address that no rule mentions. They are reserved for documentation (RFC 5737, RFC 3849), so
+/// no real host should have them.
+const DOCUMENTATION_ADDRESSES: [&str; 4] = ["198.51.100.1", "203.0.113.1", "192.0.2.1", "2001:db8::1"];
 
-/// All that rules tell an address by. Addresses with equal traits are told apart by no rule of the same book.
+/// All properties of an address that rules can match on. The rules of one rulebook treat addresses with equal values
+/// identically.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Traits {
     family: Family,
-    pods: Vec<Holder>,
-    hosts: Vec<Holder>,
-    /// The selectors that pick a network set there.
+    pods: Vec<EndpointSignature>,
+    hosts: Vec<EndpointSignature>,
+    /// The selectors that match a network set containing the address.
     sets: Vec<SelectorId>,
-    /// Between which ends of ranges it is.
-    place: usize,
+    /// Index of the interval that contains the address, when the address space is split at every boundary of a rule's
+    /// CIDR.
+    interval: usize,
 }
 
-/// What rules tell one by who has an address.
+/// All properties of an endpoint that rules can match on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Holder {
+struct EndpointSignature {
     selectors: Vec<SelectorId>,
     ports: Vec<NamedPort>,
     profiles: Vec<Name>,
     role: MeshRole,
 }
 
-/// What all rules together ask for.
+/// The selectors, address ranges, ports and protocols that the rules use.
 #[derive(Debug, Default)]
-pub(super) struct Distinctions {
+pub(super) struct MatchCriteria {
     selectors: Index,
-    /// Addresses at which a range begins, or that follow one, in order.
-    edges: Vec<IpAddr>,
-    /// Names of ports.
-    names: BTreeSet<String>,
+    /// Sorted boundaries of the rules' CIDRs: each first address, and the address after each last one.
+    boundaries: Vec<IpAddr>,
+    /// The port names that rules use.
+    port_names: BTreeSet<String>,
     traffic: Vec<Traffic>,
-    /// Protocols that rules name, with ports or without.
+    /// The protocols that rules name, with or without ports.
     protocols: BTreeSet<u8>,
 }
 
-impl Distinctions {
-    fn of<'a>(policies: impl Iterator<Item = &'a Policy>) -> Distinctions {
-        let mut all = Distinctions::default();
+impl MatchCriteria {
+    fn of<'a>(policies: impl Iterator<Item = &'a Policy>) -> MatchCriteria {
+        let mut all = MatchCriteria::default();
         let mut nets: BTreeSet<Cidr> = BTreeSet::new();
         for policy in policies {
             all.selectors.acquire(&policy.selector, |_| None);
@@ -66,12 +70,13 @@ impl Distinctions {
                     all.add(remote);
                     nets.extend(remote.nets.iter().flatten().chain(&remote.not_nets));
                 }
-                // Then the tunnels of a pod are for its waypoint alone, or open for it.
-                let is_istios = Tier::OF_ISTIO.contains(&policy.tier.name.as_str());
-                let tunnels = (rule.call.is_some() || is_istios).then(waypoint::tunnels);
+                // Such a rule implicitly opens the pod's HBONE tunnel port to its waypoint, and may close the port to
+                // other clients.
+                let is_istio_tier = Tier::OF_ISTIO.contains(&policy.tier.name.as_str());
+                let tunnels = (rule.call.is_some() || is_istio_tier).then(waypoint::tunnels);
                 for traffic in rule.traffic.iter().flatten().chain(&tunnels) {
                     let ports = [&traffic.server, &traffic.client].into_iter().flat_map(ports_of);
-                    all.names.extend(ports.filter_map(|ports| match ports {
+                    all.port_names.extend(ports.filter_map(|ports| match ports {
                         Ports::Named(name) => Some(name.clone()),
                         Ports::Range(..) => None,
                     }));
@@ -80,8 +85,8 @@ impl Distinctions {
                 }
             }
         }
-        let edges = nets.into_iter().flat_map(|net| [Some(net.first()), net.last().following()]);
-        all.edges = edges.flatten().collect::<BTreeSet<IpAddr>>().into_iter().collect();
+        let boundaries = nets.into_iter().flat_map(|net| [Some(net.first()), net.last().following()]);
+        all.boundaries = boundaries.flatten().collect::<BTreeSet<IpAddr>>().into_iter().collect();
         all.traffic.sort_unstable();
         all.traffic.dedup();
         all
@@ -93,88 +98,97 @@ impl Distinctions {
         }
     }
 
-    fn holder(&self, endpoint: &Endpoint, labels: &EndpointLabels<'_>, role: MeshRole) -> Holder {
-        let named = endpoint.ports.iter().filter(|port| self.names.contains(&port.name));
+    fn endpoint_signature(
+        &self,
+        endpoint: &Endpoint,
+        labels: &EndpointLabels<'_>,
+        role: MeshRole,
+    ) -> EndpointSignature {
+        let named = endpoint.ports.iter().filter(|port| self.port_names.contains(&port.name));
         let mut ports: Vec<NamedPort> = named.cloned().collect();
         ports.sort_unstable();
         let selectors = self.selectors.picking(labels);
-        Holder { selectors, ports, profiles: endpoint.profiles.clone().unwrap_or_default(), role }
+        EndpointSignature { selectors, ports, profiles: endpoint.profiles.clone().unwrap_or_default(), role }
     }
 }
 
 impl<K: Key> Rulebook<K> {
-    fn distinctions(&self) -> &Distinctions {
-        let all = || Arc::new(Distinctions::of(self.engine.written().chain(self.engine.profiles())));
-        self.distinctions.get_or_init(all)
+    fn criteria(&self) -> &MatchCriteria {
+        let all = || Arc::new(MatchCriteria::of(self.engine.written().chain(self.engine.profiles())));
+        self.criteria.get_or_init(all)
     }
 
-    /// Returns what rules tell an address by.
+    /// Returns the properties of an address that rules can match on.
     pub fn traits(&self, address: IpAddr) -> Traits {
-        let all = self.distinctions();
+        let all = self.criteria();
         let (mut pods, mut hosts) = (Vec::new(), Vec::new());
         for (slot, endpoint) in self.engine.at(address) {
             let Some(labels) = self.engine.labels_of(slot) else { continue };
             let alike = if endpoint.is_host() { &mut hosts } else { &mut pods };
-            alike.push(all.holder(endpoint, &labels, self.engine.mesh_role(endpoint)));
+            alike.push(all.endpoint_signature(endpoint, &labels, self.engine.mesh_role(endpoint)));
         }
         pods.sort_unstable();
         hosts.sort_unstable();
         let occupant = self.engine.occupant(address, None);
         let sets = occupant.sets.iter().flat_map(|(_, labels)| all.selectors.picking(labels));
         let sets = sets.collect::<BTreeSet<SelectorId>>().into_iter().collect();
-        let place = all.edges.partition_point(|edge| *edge <= address);
-        Traits { family: Family::of(address), pods, hosts, sets, place }
+        let interval = all.boundaries.partition_point(|edge| *edge <= address);
+        Traits { family: Family::of(address), pods, hosts, sets, interval }
     }
 
-    /// Returns an address of each network set and of each range that rules name, by family, and one of each family that
-    /// nothing names: 10,000 at most.
+    /// Returns up to 10,000 sample addresses: one per family for each network set, one for each range that rules
+    /// mention, and one per family that nothing mentions.
     pub fn samples(&self) -> Vec<IpAddr> {
-        let edges = &self.distinctions().edges;
-        // No packet has the unspecified address.
-        let is_sent = |address: &IpAddr| !address.is_unspecified();
-        let sent = |address: IpAddr| Some(address).filter(is_sent).or_else(|| address.following());
+        let boundaries = &self.criteria().boundaries;
+        // Packets never carry the unspecified address, so use the next address instead.
+        let is_usable = |address: &IpAddr| !address.is_unspecified();
+        let usable = |address: IpAddr| Some(address).filter(is_usable).or_else(|| address.following());
         let of_set = |ranges: &AddressRanges| {
             let mut firsts = ranges.iter().map(|(first, _)| first);
             [firsts.next(), firsts.find(IpAddr::is_ipv6)]
         };
-        // Somebody outside of the pools is among the others.
+        // The pod pools need no sample: rules only match addresses outside them, and the other samples cover that case.
         let sets = self.engine.sets().filter(|set| set.backends.as_deref() != Some(POOLS));
         let of_sets = sets.flat_map(|set| of_set(&set.addresses)).flatten();
-        let nobody = self.nobody().into_iter();
-        let all = nobody.chain(edges.iter().copied()).chain(of_sets).filter_map(sent);
+        let unmentioned = self.unmentioned_addresses().into_iter();
+        let all = unmentioned.chain(boundaries.iter().copied()).chain(of_sets).filter_map(usable);
         let mut known = BTreeSet::new();
-        all.filter(|address| known.insert(*address)).take(MOST_SAMPLES).collect()
+        all.filter(|address| known.insert(*address)).take(MAX_SAMPLES).collect()
     }
 
-    /// An address of each family that neither rules nor network sets name, and that no endpoint has.
-    fn nobody(&self) -> Vec<IpAddr> {
+    /// Returns one address per family that is in no rule's range, in no network set, and on no endpoint.
+    fn unmentioned_addresses(&self) -> Vec<IpAddr> {
         let remotes = self.engine.written().flat_map(Policy::all_rules);
         let remotes = remotes.flat_map(|rule| rule.own.iter().chain(rule.remotes.iter().flatten()));
         let nets = remotes.flat_map(|remote| remote.nets.iter().flatten().chain(&remote.not_nets));
         let nets = AddressRanges::of(nets.filter(|net| net.length() > 0).copied());
         let sets: Vec<&AddressRanges> = self.engine.sets().map(|set| &set.addresses).chain([&nets]).collect();
-        let left = AddressRanges::everything().without(&AddressRanges::union(sets));
-        let is_free = |address: &IpAddr| left.contains(*address) && self.engine.at(*address).next().is_none();
-        let usual: Vec<IpAddr> = NOBODY.iter().filter_map(|address| address.parse().ok()).collect();
+        let remaining = AddressRanges::everything().without(&AddressRanges::union(sets));
+        let is_free =
+            |address: &IpAddr| remaining.contains(*address) && self.engine.at(*address).next().is_none();
+        let usual: Vec<IpAddr> =
+            DOCUMENTATION_ADDRESSES.iter().filter_map(|address| address.parse().ok()).collect();
         let of_family = |family: Family| {
             let usual = usual.iter().copied().filter(|address| Family::of(*address) == family);
-            let others = left.iter().filter(|(first, _)| Family::of(*first) == family).map(|(_, last)| last);
+            let others =
+                remaining.iter().filter(|(first, _)| Family::of(*first) == family).map(|(_, last)| last);
             usual.chain(others).find(is_free)
         };
         Family::ALL.into_iter().filter_map(of_family).collect()
     }
 
-    /// Returns what rules tell apart of traffic: protocol, first and last port of the server, in order. Of TCP, UDP and SCTP
-    /// there is also one port that no rule names. The ports of ICMP are types and codes, as in [`Traffic`].
+    /// Returns the server port ranges that the rules distinguish, sorted, as (protocol, first port, last port). For
+    /// TCP, UDP and SCTP the result also includes one port that no rule names. ICMP types and codes are encoded as
+    /// ports, as in [`Traffic`].
     pub fn traffic(&self) -> Vec<(u8, u16, u16)> {
-        let all = self.distinctions();
+        let all = self.criteria();
         let protocols = all.protocols.iter().copied().chain(WITH_PORTS);
         let mut by_protocol: BTreeMap<u8, Vec<(u16, u16)>> = protocols.map(|it| (it, Vec::new())).collect();
         for Traffic { protocol, server, .. } in &all.traffic {
             let of_protocol = by_protocol.entry(*protocol).or_default();
             for ports in ports_of(server) {
                 match ports {
-                    // To name all is to name none.
+                    // A range that covers all ports does not distinguish any.
                     Ports::Range(0, u16::MAX) => {}
                     Ports::Range(first, last) => of_protocol.push((*first, *last)),
                     Ports::Named(name) => {
@@ -184,7 +198,7 @@ impl<K: Key> Rulebook<K> {
                 }
             }
         }
-        by_protocol.into_iter().flat_map(|(protocol, ranges)| told_apart(protocol, ranges)).collect()
+        by_protocol.into_iter().flat_map(|(protocol, ranges)| split_port_ranges(protocol, ranges)).collect()
     }
 }
 
@@ -192,8 +206,8 @@ fn ports_of(set: &PortSet) -> impl Iterator<Item = &Ports> {
     set.any_of.iter().flatten().chain(&set.none_of)
 }
 
-/// The ports of a protocol that rules name, cut where these begin and end, and one port that they do not name.
-fn told_apart(protocol: u8, ranges: Vec<(u16, u16)>) -> BTreeSet<(u8, u16, u16)> {
+/// Splits the given port ranges at each other's boundaries, and adds one port that none of them contains.
+fn split_port_ranges(protocol: u8, ranges: Vec<(u16, u16)>) -> BTreeSet<(u8, u16, u16)> {
     let mut all = BTreeSet::new();
     let counted = ranges.iter().enumerate().map(|(at, (first, last))| (*first, *last, at));
     cut(counted, u16::MAX, |first, last, covering| {

@@ -1,4 +1,5 @@
-//! Words for addresses that stand for others like them.
+//! Display names for sample addresses. The analysis evaluates one address per range, but its output should show the
+//! range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,25 +10,25 @@ use super::Survey;
 use crate::engine::Key;
 use crate::form::Policy;
 
-/// What addresses stand for, by their text.
+/// Maps a sample address, as text, to the range that it represents.
 pub type Words = BTreeMap<String, String>;
 
-/// Whoever is in no range that rules name.
+/// Display name for addresses outside all ranges that the policies mention.
 const OUTSIDE: &str = "outside";
 
-/// Returns a word for each address among the parties that no endpoint has: the smallest range around it that rules or network
-/// sets name, or `outside`.
+/// Returns a display name for each party that is a bare address without an endpoint. The name is the smallest enclosing
+/// range that a rule or network set mentions, or `outside`.
 pub fn words<K: Key>(surveys: &[&Survey<'_, K>]) -> Words {
     let engines = || surveys.iter().map(|survey| survey.book.engine());
     let rules = engines().flat_map(|engine| engine.written()).flat_map(Policy::all_rules);
     let remotes = rules.flat_map(|rule| rule.own.iter().chain(rule.remotes.iter().flatten()));
     let nets = remotes.flat_map(|remote| remote.nets.iter().flatten().chain(&remote.not_nets)).copied();
-    // Those of Services are pods.
+    // Skip the sets that hold Service backends, because those addresses belong to pods.
     let sets = engines().flat_map(|engine| engine.sets()).filter(|set| set.backends.is_none());
     let ranges: BTreeMap<IpAddr, IpAddr> = sets.flat_map(|set| set.addresses.iter()).collect();
     let of_sets = ranges.iter().filter_map(|(first, last)| Cidr::between(*first, *last));
     let nets: BTreeSet<Cidr> = nets.chain(of_sets).collect();
-    let word = |address: IpAddr| {
+    let display_name = |address: IpAddr| {
         let around = (1..=Family::of(address).bits()).rev();
         let mut around = around.filter_map(|length| Cidr::containing(address, length));
         if let Some(net) = around.find(|net| nets.contains(net)) {
@@ -39,5 +40,5 @@ pub fn words<K: Key>(surveys: &[&Survey<'_, K>]) -> Words {
     let parties = surveys.iter().flat_map(|survey| survey.parties);
     let addresses = parties.filter_map(|party| party.name.parse::<IpAddr>().ok());
     let samples = addresses.filter(|address| engines().all(|engine| engine.at(*address).next().is_none()));
-    samples.map(|address| (address.to_string(), word(address))).collect()
+    samples.map(|address| (address.to_string(), display_name(address))).collect()
 }

@@ -1,4 +1,4 @@
-//! What people should know of their policies.
+//! Warnings about policies that are enforced, but probably not in the way the user intended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,46 +12,35 @@ use crate::engine::{DEFAULT_ALLOW, Key};
 use crate::form::{Endpoint, Policy, PolicyId, Rule};
 use crate::labels::ACCOUNT;
 
-/// How many pods are named.
-const NAMED: usize = 20;
+/// Maximum number of pods listed in a warning.
+const MAX_LISTED_PODS: usize = 20;
 
-/// Something that holds, but hardly as it was meant.
+/// A warning about a policy that is enforced, but probably not in the way the user intended.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Remark {
-    /// A tier does not exist, so its policies are judged last.
-    NoTier {
-        /// Its name.
-        tier: String,
-        /// The policies in it.
-        policies: Vec<PolicyId>,
-    },
-    /// Rules ask about calls, which only proxies see. Without a service mesh they match none.
+    /// Policies refer to a tier that does not exist, so they are evaluated last.
+    NoTier { tier: String, policies: Vec<PolicyId> },
+    /// A policy has rules that match HTTP requests, which only a proxy can see. Without a service mesh these rules
+    /// never match.
     AsksCalls {
-        /// The policy.
         policy: PolicyId,
-        /// How many of its rules.
+        /// Number of rules that match HTTP requests.
         rules: usize,
-        /// Pods of this node that it selects and for which nobody asks about calls: 20 at most.
+        /// Up to 20 local pods that the policy selects but that have no proxy to enforce these rules.
         unasked: Vec<String>,
     },
-    /// A host endpoint of this node names a profile that does not exist, which denies everything.
-    NoProfile {
-        /// The host endpoint.
-        endpoint: String,
-        /// The profile.
-        profile: Name,
-    },
-    /// Rules are not understood: they allow nothing, or deny everything.
+    /// A local host endpoint refers to a profile that does not exist. A missing profile denies all traffic.
+    NoProfile { endpoint: String, profile: Name },
+    /// A policy has rules with unsupported fields. These rules fail closed: they allow nothing, or deny everything.
     Closed {
-        /// The policy.
         policy: PolicyId,
-        /// How many of its rules.
+        /// Number of rules that fail closed.
         rules: usize,
     },
 }
 
 impl<K: Key> Rulebook<K> {
-    /// What people should know of the objects that have taken effect.
+    /// Returns the warnings for the objects that are currently in effect.
     pub fn remarks(&self) -> Vec<Remark> {
         let mut by_tier: BTreeMap<&str, Vec<PolicyId>> = BTreeMap::new();
         for policy in self.written().filter(|policy| self.known_tier(&policy.tier.name).is_none()) {
@@ -59,28 +48,29 @@ impl<K: Key> Rulebook<K> {
         }
         let no_tier = by_tier.into_iter();
         let no_tier = no_tier.map(|(tier, policies)| Remark::NoTier { tier: tier.to_owned(), policies });
-        let asks_calls = self.written().filter_map(|policy| {
-            let rules = asking(policy, |_| true);
+        let request_rules = self.written().filter_map(|policy| {
+            let rules = count_request_rules(policy, |_| true);
             (rules > 0).then(|| {
                 let unasked = self.engine.unasked(policy).into_iter().filter(|pod| pod.local);
                 let mut unasked: Vec<String> = unasked.map(Endpoint::full_name).collect();
                 unasked.sort_unstable();
-                unasked.truncate(NAMED);
+                unasked.truncate(MAX_LISTED_PODS);
                 Remark::AsksCalls { policy: policy.id.clone(), rules, unasked }
             })
         });
-        // Istio's proxies judge themselves what only they see.
-        let left = self.written().filter_map(|policy| {
-            let rules = asking(policy, |call| call.is_left_to_istio);
-            let is_open = |pod: &&Endpoint| {
+        // Istio's own proxies enforce the conditions that only Istio supports. Behind any other proxy, such rules fail
+        // closed.
+        let istio_only = self.written().filter_map(|policy| {
+            let rules = count_request_rules(policy, |call| call.is_left_to_istio);
+            let has_other_proxy = |pod: &&Endpoint| {
                 pod.local && self.engine.mesh_role(pod).is_asked() && !self.engine.is_asked_by_istio(pod)
             };
-            let is_closed = rules > 0 && self.engine.pods_of(policy).iter().any(is_open);
+            let is_closed = rules > 0 && self.engine.pods_of(policy).iter().any(has_other_proxy);
             is_closed.then(|| Remark::Closed { policy: policy.id.clone(), rules })
         });
         let closed = self.objects.iter().filter_map(|((kind, name), object)| {
             let PolicyObject::ClusterNetworkPolicy(policy) = object.as_ref() else { return None };
-            let rules = cluster_policy::closed(&policy.spec);
+            let rules = cluster_policy::count_unsupported_rules(&policy.spec);
             (rules > 0).then(|| Remark::Closed { policy: PolicyId::of(*kind, name), rules })
         });
         let no_profile = self.hosts.values().filter(|host| host.local).flat_map(|host| {
@@ -91,10 +81,10 @@ impl<K: Key> Rulebook<K> {
                 profile: profile.clone(),
             })
         });
-        no_tier.chain(asks_calls).chain(left).chain(closed).chain(no_profile).collect()
+        no_tier.chain(request_rules).chain(istio_only).chain(closed).chain(no_profile).collect()
     }
 
-    /// Whether a policy has rules about the service accounts of clients.
+    /// Returns true if a policy has an ingress rule that matches on the client's service account.
     pub fn asks_accounts(&self, policy: &PolicyId) -> bool {
         let rules = self.written().filter(|known| known.id == *policy).flat_map(|known| &known.ingress);
         let mut clients = rules.flatten().flat_map(|rule| rule.remotes.iter().flatten());
@@ -107,9 +97,9 @@ impl<K: Key> Rulebook<K> {
     }
 }
 
-/// How many rules of a policy, as they are written, ask such things about calls.
-pub(crate) fn asking(policy: &Policy, asks: impl Fn(&CallMatch) -> bool) -> usize {
-    let asks = |rule: &&Rule| rule.call.as_ref().is_some_and(|call| asks(call));
-    let numbers = policy.ingress.iter().flatten().filter(asks).map(|rule| rule.number);
+/// Counts the ingress rules, as the user wrote them, that have an HTTP condition for which `predicate` returns true.
+pub(crate) fn count_request_rules(policy: &Policy, predicate: impl Fn(&CallMatch) -> bool) -> usize {
+    let has_condition = |rule: &&Rule| rule.call.as_ref().is_some_and(|call| predicate(call));
+    let numbers = policy.ingress.iter().flatten().filter(has_condition).map(|rule| rule.number);
     numbers.collect::<BTreeSet<usize>>().len()
 }

@@ -1,9 +1,8 @@
-//! Tells neighbors which MAC address an IP address has from now on: the pods on a bridge, and the other nodes and routers on the
-//! node's links.
+//! Gratuitous ARP and unsolicited neighbor advertisements, sent to the pods on a bridge and to the nodes and routers on
+//! the node's links.
 //!
-//! An address that is used again has another MAC address than before, and neighbors may hold the old one for as long as a
-//! minute. Such a message only changes entries that are there (net/ipv4/arp.c, `arp_process`; net/ipv6/ndisc.c,
-//! `ndisc_recv_na`).
+//! A reused IP address has a new MAC address, but neighbors may cache the old one for up to a minute. An announcement
+//! only updates existing neighbor entries (net/ipv4/arp.c, `arp_process`; net/ipv6/ndisc.c, `ndisc_recv_na`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,41 +20,42 @@ use crate::read::LinkInfo;
 use crate::{Request, message, sys};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
-/// All nodes of a link (RFC 4291, section 2.7.1), and the frames for them (RFC 2464, section 7).
+/// The all-nodes multicast address (RFC 4291, section 2.7.1) and its MAC address (RFC 2464, section 7).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
-/// What was announced, and how.
+/// Sends address announcements and remembers which node addresses were already announced.
 #[derive(Debug, Default)]
 pub(crate) struct Announcer {
-    /// The socket that frames leave by, opened with the first one. Closing one takes milliseconds (net/packet/af_packet.c,
-    /// `packet_release` waits for an RCU grace period), so it is kept.
+    /// Packet socket, opened on first use. It stays open because closing it takes milliseconds (net/packet/af_packet.c,
+    /// `packet_release` waits for an RCU grace period).
     socket: Option<OwnedFd>,
-    /// The node's own addresses by link, and the MAC address that they were last announced with.
+    /// The MAC address and the node's IP addresses that were last announced on each link.
     own: BTreeMap<IfName, (Mac, Vec<InterfaceAddress>)>,
 }
 
-/// Who has an address, for the flags of a neighbor advertisement (RFC 4861, section 4.4).
+/// The owner of an address, which determines the Router flag of a neighbor advertisement (RFC 4861, section 4.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Holder {
+enum AddressOwner {
     Pod,
-    /// It forwards, so it is a router.
+    /// A node forwards packets, so it advertises itself as a router.
     Node,
 }
 
 impl Kernel {
-    /// Announces addresses of a new pod to those on a bridge of ours, before its own link is up. Without that its neighbors
-    /// find it later, so a failure is only logged.
+    /// Announces a new pod's addresses on one of Tartan's bridges, before the pod's link is up. A failure is only
+    /// logged, because neighbors eventually resolve the new MAC address anyway.
     pub fn announce(&mut self, bridge: &IfName, mac: Mac, addresses: &[IpAddr]) {
-        let Some(index) = self.links.ours_where(|name| name == bridge).next() else { return };
-        self.announcer.announce(index, mac, addresses.iter().copied(), Holder::Pod);
+        let Some(index) = self.links.owned_matching(|name| name == bridge).next() else { return };
+        self.announcer.announce(index, mac, addresses.iter().copied(), AddressOwner::Pod);
     }
 
-    /// Announces the node's own addresses on a link if they or the link's MAC address have changed.
+    /// Announces the node's addresses on a link if the addresses or the link's MAC address have changed.
     ///
-    /// A machine or network card that was replaced has another MAC address. Neighbors learn it for IPv4 when the node asks for
-    /// theirs; for IPv6 it asks from its link-local address for what it forwards (net/ipv6/ndisc.c, `ndisc_solicit`). Nothing is sent while the link
-    /// has no carrier; the next call sends it.
+    /// Replacing a machine or network card changes the MAC address. IPv4 neighbors learn the new one from the node's
+    /// ARP requests. IPv6 neighbors do not, because the node sends solicitations for forwarded packets from its
+    /// link-local address (net/ipv6/ndisc.c, `ndisc_solicit`). If the link has no carrier, the announcement is deferred
+    /// to a later call.
     pub fn announce_own(&mut self, link: &IfName, addresses: &[InterfaceAddress]) {
         let mut found = None;
         let request = Request::new(RouteNetlinkMessage::GetLink(message::lookup(link)), 0);
@@ -65,18 +65,24 @@ impl Kernel {
         let own = (mac, addresses.to_vec());
         if self.announcer.own.get(link) != Some(&own) {
             let addresses = addresses.iter().map(InterfaceAddress::address);
-            self.announcer.announce(index, mac, addresses, Holder::Node);
+            self.announcer.announce(index, mac, addresses, AddressOwner::Node);
             self.announcer.own.insert(link.clone(), own);
         }
     }
 }
 
 impl Announcer {
-    fn announce(&mut self, link: u32, mac: Mac, addresses: impl Iterator<Item = IpAddr>, holder: Holder) {
+    fn announce(
+        &mut self,
+        link: u32,
+        mac: Mac,
+        addresses: impl Iterator<Item = IpAddr>,
+        owner: AddressOwner,
+    ) {
         for address in addresses {
             let frame = match address {
                 IpAddr::V4(address) => arp(mac, address),
-                IpAddr::V6(address) => advertisement(mac, address, holder),
+                IpAddr::V6(address) => advertisement(mac, address, owner),
             };
             if let Err(error) = self.send(link, &frame) {
                 tracing::debug!("cannot announce {address} on link {link}: {error}");
@@ -87,7 +93,7 @@ impl Announcer {
     fn send(&mut self, link: u32, frame: &[u8]) -> io::Result<()> {
         let socket = match &self.socket {
             Some(socket) => socket,
-            // Of protocol 0, so that nothing comes in by it.
+            // Protocol 0 makes the socket send-only.
             None => {
                 let opened = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
                 self.socket.insert(opened)
@@ -97,26 +103,26 @@ impl Announcer {
     }
 }
 
-/// An ARP announcement (RFC 5227, section 2.3).
+/// Builds an ARP announcement (RFC 5227, section 2.3).
 fn arp(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
     const REQUEST_FOR_IPV4: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
     let (mac, address) = (mac.bytes(), address.octets());
     [&BROADCAST[..], &mac, &[8, 6], &REQUEST_FOR_IPV4, &mac, &address, &[0; 6], &address].concat()
 }
 
-/// An unsolicited neighbor advertisement that overrides (RFC 4861, sections 4.4 and 7.2.6).
-fn advertisement(mac: Mac, address: Ipv6Addr, holder: Holder) -> Vec<u8> {
+/// Builds an unsolicited neighbor advertisement with the Override flag (RFC 4861, sections 4.4 and 7.2.6).
+fn advertisement(mac: Mac, address: Ipv6Addr, owner: AddressOwner) -> Vec<u8> {
     const ADVERTISEMENT: u8 = 136;
     const ROUTER: u8 = 0x80;
     const OVERRIDE: u8 = 0x20;
     const TARGET_LINK_LAYER_ADDRESS: [u8; 2] = [2, 1];
-    let flags = if holder == Holder::Node { ROUTER | OVERRIDE } else { OVERRIDE };
+    let flags = if owner == AddressOwner::Node { ROUTER | OVERRIDE } else { OVERRIDE };
     let payload = [&address.octets()[..], &TARGET_LINK_LAYER_ADDRESS, &mac.bytes()].concat();
     let packet = PacketBuilder::ethernet2(mac.bytes(), ALL_NODES_MAC)
         .ipv6(address.octets(), ALL_NODES.octets(), 255)
         .icmpv6_raw(ADVERTISEMENT, 0, [flags, 0, 0, 0]);
     let mut frame = Vec::with_capacity(packet.size(payload.len()));
-    // Writing to memory does not fail, and the payload is short.
+    // This cannot fail: the destination is a `Vec`, and the payload is short.
     packet.write(&mut frame, &payload).ok();
     frame
 }
@@ -125,14 +131,14 @@ fn advertisement(mac: Mac, address: Ipv6Addr, holder: Holder) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// As tcpdump shows `arping -U` and `ndsend`.
+    /// The expected values are what tcpdump shows for `arping -U` and `ndsend`.
     #[test]
-    fn announcements_are_as_others_send_them() {
+    fn announcements_match_arping_and_ndsend() {
         let mac = Mac::from_bytes([2, 0, 0, 0, 0, 7]);
         let arp = arp(mac, Ipv4Addr::new(10, 9, 0, 2));
         assert_eq!(arp.len(), 42);
         assert_eq!(arp[22..], [2, 0, 0, 0, 0, 7, 10, 9, 0, 2, 0, 0, 0, 0, 0, 0, 10, 9, 0, 2]);
-        let frame = advertisement(mac, "fd00::2".parse().unwrap(), Holder::Pod);
+        let frame = advertisement(mac, "fd00::2".parse().unwrap(), AddressOwner::Pod);
         assert_eq!(frame.len(), 14 + 40 + 8 + 16 + 8);
         let found = etherparse::SlicedPacket::from_ethernet(&frame).unwrap();
         let Some(etherparse::TransportSlice::Icmpv6(message)) = found.transport else { panic!("{found:?}") };

@@ -1,4 +1,5 @@
-//! Taking steps: names become indexes, steps become requests, and the kernel's answers become those of the steps.
+//! Applies steps to the kernel: resolves link names to indexes, turns each step into netlink requests, and maps the
+//! kernel's replies to one result per step.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd};
@@ -13,16 +14,16 @@ use crate::read::LinkInfo;
 use crate::write::{self, PlannedRequest};
 use crate::{Refused, Request, Rtnl, qdisc, routes, sys, tables};
 
-pub(crate) type Answer = Result<(), StepError>;
+pub(crate) type StepResult = Result<(), StepError>;
 
-/// What the kernel says of a kind of link that neither it nor a module knows (net/core/rtnetlink.c).
+/// The kernel's error text for a link type that is neither built in nor available as a module (net/core/rtnetlink.c).
 const UNKNOWN_KIND: &str = "Unknown device type";
 
-/// How many steps become requests at once.
-const STEPS: usize = 512;
+/// Maximum number of steps that are converted to requests at a time.
+const STEPS_PER_BATCH: usize = 512;
 
-/// Steps that can share a send. Links come by themselves, as those behind them need their indexes; ports come behind
-/// bridges; removals of links become one.
+/// A class of steps that can be sent in one batch. Links get their own batch because later steps need their indexes.
+/// Bridge ports are separate because they need their bridge's index. Link removals are merged into one deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Group {
     Filter,
@@ -36,31 +37,36 @@ enum Group {
 }
 
 impl Kernel {
-    /// Takes steps, in order; one that fails does not stop those behind it, but those on the table of policies are all
-    /// taken where the first of them is, or none of them. Gives an answer for each.
-    pub fn apply(&mut self, steps: &[Step]) -> Vec<Answer> {
+    /// Applies steps in order and returns one result per step. A failed step does not stop later steps.
+    ///
+    /// Steps on the policy table are the exception: they are all applied in one transaction, at the position of the
+    /// first.
+    pub fn apply(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let mut answers = Vec::with_capacity(steps.len());
         let mut unguarded = Unguarded::default();
-        let mut judged = None;
+        let mut policy_results = None;
         for run in steps.chunk_by(|a, b| group(a) == group(b)) {
             answers.extend(match run.first().map(group) {
                 Some(Group::Filter) => {
-                    let answers = self.filter(run);
+                    let answers = self.apply_ruleset(run);
                     if run.iter().any(|step| matches!(step.key(), Key::Ruleset)) {
-                        self.follow_forwarding();
+                        self.set_docker_forward_policy();
                     }
-                    unguarded.note(run, &answers);
+                    unguarded.record_failures(run, &answers);
                     answers
                 }
                 Some(Group::Policy) => {
-                    let judged = judged.get_or_insert_with(|| self.judge(steps).into_iter());
-                    let answers: Vec<Answer> = judged.take(run.len()).collect();
-                    unguarded.note(run, &answers);
+                    let policy_results =
+                        policy_results.get_or_insert_with(|| self.apply_policy(steps).into_iter());
+                    let answers: Vec<StepResult> = policy_results.take(run.len()).collect();
+                    unguarded.record_failures(run, &answers);
                     answers
                 }
-                _ if run.iter().any(|step| unguarded.opens(step)) => self.apply_guarded(run, &unguarded),
+                _ if run.iter().any(|step| unguarded.would_bring_up(step)) => {
+                    self.apply_guarded(run, &unguarded)
+                }
                 Some(Group::Xfrm) => run.iter().map(|step| self.apply_xfrm(step)).collect(),
-                Some(Group::Sysctls) => self.set_all(run),
+                Some(Group::Sysctls) => self.apply_sysctls(run),
                 Some(Group::LinkRemovals) => self.remove_links(run),
                 _ => self.send_rest(run),
             });
@@ -68,29 +74,31 @@ impl Kernel {
         answers
     }
 
-    /// Opens nothing that is not guarded.
-    fn apply_guarded(&mut self, steps: &[Step], unguarded: &Unguarded) -> Vec<Answer> {
-        let (shut, rest): (Vec<Step>, Vec<Step>) =
-            steps.iter().cloned().partition(|step| unguarded.opens(step));
+    /// Applies steps, but fails those that would bring up a link whose nftables protection could not be installed.
+    fn apply_guarded(&mut self, steps: &[Step], unguarded: &Unguarded) -> Vec<StepResult> {
+        let (blocked, rest): (Vec<Step>, Vec<Step>) =
+            steps.iter().cloned().partition(|step| unguarded.would_bring_up(step));
         let mut answers = self.apply(&rest).into_iter();
-        let answer = |step| if shut.contains(step) { Err(StepError::NoRuleset) } else { Ok(()) };
+        let answer = |step| if blocked.contains(step) { Err(StepError::NoRuleset) } else { Ok(()) };
         steps.iter().map(|step| answer(step).and_then(|()| answers.next().unwrap_or(Ok(())))).collect()
     }
 
-    /// The transaction's result says whether the ruleset was written. Changes of elements arrive as notifications.
-    fn filter(&mut self, steps: &[Step]) -> Vec<Answer> {
+    /// Applies steps on the nftables ruleset. The transaction's result shows whether the ruleset was written; changes
+    /// to set elements arrive as notifications.
+    fn apply_ruleset(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let mut answers = filter.ruleset.apply(steps);
         self.update_programs(steps, &mut answers);
-        self.forget_moved_connections(steps, &answers);
+        self.delete_stale_host_port_connections(steps, &answers);
         if steps.iter().any(|step| step.key() == Key::Ruleset) {
             self.pending.ruleset_stale = true;
         }
         answers
     }
 
-    /// All steps on the table of policies. What the kernel took whole, it has.
-    fn judge(&mut self, steps: &[Step]) -> Vec<Answer> {
+    /// Applies all steps on the policy table in one transaction. If the kernel accepts it, the written rows are
+    /// reported as events without reading them back.
+    fn apply_policy(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let steps: Vec<&Step> = steps.iter().filter(|step| matches!(step.key(), Key::Policy(_))).collect();
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let outcome = filter.policy.apply(&steps);
@@ -99,42 +107,48 @@ impl Kernel {
         outcome.answers
     }
 
-    fn set_all(&mut self, steps: &[Step]) -> Vec<Answer> {
-        let answers = steps.iter().map(|step| self.set(step)).collect();
+    fn apply_sysctls(&mut self, steps: &[Step]) -> Vec<StepResult> {
+        let answers = steps.iter().map(|step| self.apply_sysctl(step)).collect();
         if steps.iter().any(|step| matches!(step.key(), Key::Sysctl(key) if key.on().is_none())) {
-            self.follow_forwarding();
+            self.set_docker_forward_policy();
         }
         answers
     }
 
-    fn set(&self, step: &Step) -> Answer {
+    fn apply_sysctl(&self, step: &Step) -> StepResult {
         match step {
             Step::Create { row: Row::Sysctl(row) } | Step::Change { to: Row::Sysctl(row), .. } => self
                 .settings
                 .set(self.netns.as_ref().map(AsFd::as_fd), row)
-                .map_err(|refused| self.explain(step, refused)),
-            // A setting cannot be taken away; what it was before is kept in a file.
+                .map_err(|refused| self.step_error(step, refused)),
+            // Removing a sysctl row does nothing. The original value is saved in a file for uninstalling.
             _ => Ok(()),
         }
     }
 
-    /// A kernel without IPv6 refuses each kind of row with another error.
-    fn explain(&self, step: &Step, refused: Refused) -> StepError {
-        if self.ipv6 || !needs_ipv6(step) { explain(step, refused) } else { StepError::NoIpv6 }
+    /// Converts a kernel error to a [`StepError`]. A kernel without IPv6 returns a different errno for each kind of
+    /// row, so that case is detected from the step instead.
+    fn step_error(&self, step: &Step, refused: Refused) -> StepError {
+        if self.ipv6 || !needs_ipv6(step) { step_error(step, refused) } else { StepError::NoIpv6 }
     }
 
-    /// Packets that found a route before it was changed still go its way: what they need there is taken away when they
-    /// have passed. A plan builds before it clears. A whole device that goes is not waited for.
-    fn send_rest(&mut self, steps: &[Step]) -> Vec<Answer> {
+    /// Sends steps over rtnetlink, pausing for an RCU grace period between a route change and the removal of neighbor
+    /// or FDB entries.
+    ///
+    /// Packets in flight may have looked up the old route and still need its entries. A plan always lists additions
+    /// before removals. The removal of a whole link is not delayed.
+    fn send_rest(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let changes = |step: &Step| matches!(step, Step::Change { to: Row::Route(_), .. });
-        let leaves = |step: &Step| match step {
+        let removes_next_hop = |step: &Step| match step {
             Step::Remove { row } => {
                 matches!(row, Row::Neighbor(_) | Row::Fdb(_) | Row::PortMac(_) | Row::Flood(_))
             }
             _ => false,
         };
-        let mut behind = steps.iter().enumerate().skip_while(|(_, step)| !changes(step));
-        let end = behind.find(|(_, step)| leaves(step)).map_or(steps.len(), |(position, _)| position);
+        let mut from_first_change = steps.iter().enumerate().skip_while(|(_, step)| !changes(step));
+        let end = from_first_change
+            .find(|(_, step)| removes_next_hop(step))
+            .map_or(steps.len(), |(position, _)| position);
         let (before, after) = steps.split_at(end);
         let mut answers = self.send_all(before);
         if !after.is_empty() {
@@ -144,64 +158,65 @@ impl Kernel {
         answers
     }
 
-    /// A start with thousands of peers has tens of thousands of steps: their requests are not all made at once.
-    fn send_all(&mut self, steps: &[Step]) -> Vec<Answer> {
-        steps.chunks(STEPS).flat_map(|some| self.send_steps(some)).collect()
+    /// Sends steps in batches. A startup with thousands of peers has tens of thousands of steps, too many to hold all
+    /// their requests in memory at once.
+    fn send_all(&mut self, steps: &[Step]) -> Vec<StepResult> {
+        steps.chunks(STEPS_PER_BATCH).flat_map(|batch| self.send_steps(batch)).collect()
     }
 
-    fn send_steps(&mut self, steps: &[Step]) -> Vec<Answer> {
-        let found = self.find(steps.iter().flat_map(names));
+    fn send_steps(&mut self, steps: &[Step]) -> Vec<StepResult> {
+        let links = self.find_links(steps.iter().flat_map(names));
         let plans: Vec<Result<Vec<PlannedRequest>, StepError>> =
-            steps.iter().map(|step| self.wishes(step, &found)).collect();
-        let requests = plans.iter().flatten().flatten().map(|wish| wish.request.clone()).collect();
+            steps.iter().map(|step| self.plan_requests(step, &links)).collect();
+        let requests = plans.iter().flatten().flatten().map(|planned| planned.request.clone()).collect();
         let mut results = self.requests.request(requests).into_iter();
-        let mut half_made = Vec::new();
+        let mut rollbacks = Vec::new();
         let mut answers = Vec::with_capacity(steps.len());
         for (step, plan) in steps.iter().zip(plans) {
             answers.push(plan.and_then(|plan| {
                 let results: Vec<Result<(), Refused>> = results.by_ref().take(plan.len()).collect();
                 let begun = results.first().is_some_and(Result::is_ok);
                 let Some(refused) = first_refusal(&plan, results) else { return Ok(()) };
-                half_made.extend(made_link(step).filter(|_| begun).map(write::unmake_link));
-                Err(self.explain(step, refused))
+                rollbacks.extend(created_link(step).filter(|_| begun).map(write::undo_create_link));
+                Err(self.step_error(step, refused))
             }));
         }
-        self.requests.request(half_made);
-        self.guard_made(steps, &mut answers);
-        self.hear_of_silent(steps, &answers, &found);
-        // One that was gone already is not told of.
-        let is_of_others =
+        self.requests.request(rollbacks);
+        self.guard_new_links(steps, &mut answers);
+        self.query_unreported_changes(steps, &answers, &links);
+        // If the foreign route was already gone, the kernel sends no notification, so the routes must be read again.
+        let removes_foreign_route =
             |step: &Step| matches!(step, Step::Remove { row: Row::Route(route) } if route.is_foreign());
-        self.pending.routes_stale |= steps.iter().any(is_of_others);
+        self.pending.routes_stale |= steps.iter().any(removes_foreign_route);
         answers
     }
 
-    fn wishes(&self, step: &Step, found: &Found) -> Result<Vec<PlannedRequest>, StepError> {
+    fn plan_requests(&self, step: &Step, links: &LinksByName) -> Result<Vec<PlannedRequest>, StepError> {
         match step {
-            Step::Create { row } => self.create(row, found),
-            Step::Change { from, to } => self.change(from, to, found),
-            Step::Remove { row } => Ok(remove(row, found)),
+            Step::Create { row } => self.create(row, links),
+            Step::Change { from, to } => self.change(from, to, links),
+            Step::Remove { row } => Ok(remove(row, links)),
         }
     }
 
-    fn create(&self, row: &Row, found: &Found) -> Result<Vec<PlannedRequest>, StepError> {
+    fn create(&self, row: &Row, links: &LinksByName) -> Result<Vec<PlannedRequest>, StepError> {
         Ok(match row {
-            // Taken elsewhere.
+            // These rows do not use rtnetlink; `apply` handles them separately.
             Row::Ruleset(_) | Row::Element(_) | Row::Policy(_) | Row::Xfrm(_) | Row::Sysctl(_) => Vec::new(),
-            Row::Link(link) => self.create_link(link, found)?,
-            Row::Qdisc(row) => qdisc::put(found.index(&row.link)?, row),
-            Row::Address(row) => write::put_address(found.index(&row.link)?, row),
-            Row::Fdb(row) => write::put_fdb(found.index(&row.link)?, row),
-            Row::PortMac(row) => write::put_port_mac(found.port(row)?, row),
-            Row::Flood(row) => write::put_flood(found.index(&row.link)?, row),
-            Row::Neighbor(row) => write::put_neighbor(found.index(&row.link)?, row),
-            Row::Route(row) => routes::create_route(row, &|name| found.index(name))?,
+            Row::Link(link) => self.create_link(link, links)?,
+            Row::Qdisc(row) => qdisc::put(links.index(&row.link)?, row),
+            Row::Address(row) => write::put_address(links.index(&row.link)?, row),
+            Row::Fdb(row) => write::put_fdb(links.index(&row.link)?, row),
+            Row::PortMac(row) => write::put_port_mac(links.port(row)?, row),
+            Row::Flood(row) => write::put_flood(links.index(&row.link)?, row),
+            Row::Neighbor(row) => write::put_neighbor(links.index(&row.link)?, row),
+            Row::Route(row) => routes::create_route(row, &|name| links.index(name))?,
         })
     }
 
-    fn create_link(&self, link: &Link, found: &Found) -> Result<Vec<PlannedRequest>, StepError> {
-        // The requests that mark a link name it: they must not meet one that was there before.
-        if found.get(&link.name).is_some() {
+    fn create_link(&self, link: &Link, links: &LinksByName) -> Result<Vec<PlannedRequest>, StepError> {
+        // The requests that set the alias address the link by name, so they would modify an existing link of that name.
+        if links.get(&link.name).is_some() {
             return Err(StepError::Exists);
         }
         let netns = match link.kind {
@@ -213,74 +228,76 @@ impl Kernel {
             LinkKind::Vxlan { .. } | LinkKind::Bridge => None,
         };
         let link = Link { up: link.up && !self.is_guarded_later(link), ..link.clone() };
-        Ok(write::create_link(&link, found.master(&link)?, netns, self.ipv6))
+        Ok(write::create_link(&link, links.master(&link)?, netns, self.ipv6))
     }
 
-    fn change(&self, from: &Row, to: &Row, found: &Found) -> Result<Vec<PlannedRequest>, StepError> {
+    fn change(&self, from: &Row, to: &Row, links: &LinksByName) -> Result<Vec<PlannedRequest>, StepError> {
         Ok(match (from, to) {
             (Row::Link(from), Row::Link(to)) => {
                 let seen =
-                    found.get(&to.name).filter(|seen| self.links.is_ours(seen)).ok_or(StepError::Gone)?;
-                write::change_link(seen.index, from, to, found.master(to)?)
+                    links.get(&to.name).filter(|seen| self.links.is_ours(seen)).ok_or(StepError::Gone)?;
+                write::change_link(seen.index, from, to, links.master(to)?)
             }
-            (Row::Route(from), Row::Route(to)) => routes::change_route(from, to, &|name| found.index(name))?,
-            _ => self.create(to, found)?,
+            (Row::Route(from), Row::Route(to)) => routes::change_route(from, to, &|name| links.index(name))?,
+            _ => self.create(to, links)?,
         })
     }
 
-    /// One link goes by itself; several go as a group, which costs the kernel one wait instead of one each.
-    fn remove_links(&mut self, steps: &[Step]) -> Vec<Answer> {
-        let found = self.find(steps.iter().flat_map(names));
-        let indexes: Vec<Option<u32>> = steps.iter().map(|step| self.removable(step, &found)).collect();
+    /// Removes links. Several links are deleted as a link group, so that the kernel waits for RCU once instead of once
+    /// per link.
+    fn remove_links(&mut self, steps: &[Step]) -> Vec<StepResult> {
+        let links = self.find_links(steps.iter().flat_map(names));
+        let indexes: Vec<Option<u32>> = steps.iter().map(|step| self.removable(step, &links)).collect();
         let present: Vec<u32> = indexes.iter().flatten().copied().collect();
-        let group = if present.len() > 1 { free_group(&mut self.requests) } else { None };
-        let mut wishes: Vec<PlannedRequest> = match group {
+        let group = if present.len() > 1 { unused_link_group(&mut self.requests) } else { None };
+        let mut requests: Vec<PlannedRequest> = match group {
             Some(group) => present.iter().map(|index| write::group_link(*index, group)).collect(),
             None => present.iter().map(|index| write::remove_link(*index)).collect(),
         };
-        wishes.extend(group.map(write::remove_group));
-        let mut results = self.requests.request(wishes.into_iter().map(|wish| wish.request).collect());
-        let together = if group.is_some() { results.pop().and_then(Result::err) } else { None };
+        requests.extend(group.map(write::remove_group));
+        let mut results =
+            self.requests.request(requests.into_iter().map(|planned| planned.request).collect());
+        let group_error = if group.is_some() { results.pop().and_then(Result::err) } else { None };
         let mut results = results.into_iter();
         steps
             .iter()
             .zip(indexes)
             .map(|(step, index)| {
-                let alone = index.and_then(|_| results.next()).and_then(Result::err);
-                let refused = alone.or_else(|| index.and(together.clone()));
+                let link_error = index.and_then(|_| results.next()).and_then(Result::err);
+                let refused = link_error.or_else(|| index.and(group_error.clone()));
                 refused
-                    .filter(|refused| !is_absence(refused.errno))
-                    .map_or(Ok(()), |refused| Err(explain(step, refused)))
+                    .filter(|refused| !is_not_found(refused.errno))
+                    .map_or(Ok(()), |refused| Err(step_error(step, refused)))
             })
             .collect()
     }
 
-    /// The index of the link that a step removes, if it is there and ours.
-    fn removable(&self, step: &Step, found: &Found) -> Option<u32> {
+    /// Returns the index of the link that a step removes, if the link exists and belongs to Tartan.
+    fn removable(&self, step: &Step, links: &LinksByName) -> Option<u32> {
         let Step::Remove { row: Row::Link(link) } = step else { return None };
-        found.get(&link.name).filter(|seen| self.links.is_ours(seen)).map(|seen| seen.index)
+        links.get(&link.name).filter(|seen| self.links.is_ours(seen)).map(|seen| seen.index)
     }
 
-    /// Asks the kernel for links by name, those of the last instant.
-    pub(crate) fn find<'a>(&mut self, names: impl Iterator<Item = &'a IfName>) -> Found {
+    /// Looks up links by name. Queries the kernel instead of the cached link table, so the result is current.
+    pub(crate) fn find_links<'a>(&mut self, names: impl Iterator<Item = &'a IfName>) -> LinksByName {
         let names: Vec<&IfName> = names.collect::<BTreeSet<_>>().into_iter().collect();
         let request = |name: &&IfName| Request::new(RouteNetlinkMessage::GetLink(lookup(name)), 0);
-        let mut found = HashMap::new();
+        let mut links = HashMap::new();
         self.requests.exchange(names.iter().map(request).collect(), |position, message| {
-            // Kept by the name asked for: a link can be found by an alternative name, and that is taken then.
+            // Use the requested name as the key: the kernel also matches alternative names, which count as taken.
             if let (Some(name), Some(seen)) = (names.get(position), LinkInfo::read(&message)) {
-                found.insert((*name).clone(), seen);
+                links.insert((*name).clone(), seen);
             }
         });
-        Found(found)
+        LinksByName(links)
     }
 
-    /// Asks for what the kernel does not tell of by the time it acknowledges, or not at all.
-    fn hear_of_silent(&mut self, steps: &[Step], answers: &[Answer], found: &Found) {
+    /// Reads back the changes that the kernel reports only after its acknowledgement, or not at all.
+    fn query_unreported_changes(&mut self, steps: &[Step], answers: &[StepResult], links: &LinksByName) {
         let done = steps.iter().zip(answers).filter(|(_, answer)| answer.is_ok());
-        let requests: Vec<Request> = done.filter_map(|(step, _)| inquiry(step, found)).collect();
+        let requests: Vec<Request> = done.filter_map(|(step, _)| readback_request(step, links)).collect();
         if !requests.is_empty() {
-            self.hear_at_once(requests);
+            self.query_as_events(requests);
         }
     }
 }
@@ -290,32 +307,32 @@ fn no_filter() -> StepError {
     StepError::Kernel { errno: libc::EPROTONOSUPPORT, text }
 }
 
-/// A group that no link is in; None if that cannot be known.
-pub(crate) fn free_group(rtnl: &mut Rtnl) -> Option<u32> {
+/// Returns a link group number that no link uses, or `None` if the links cannot be read.
+pub(crate) fn unused_link_group(rtnl: &mut Rtnl) -> Option<u32> {
     const FIRST: u32 = u32::from_be_bytes(*b"tart");
     let dump = rtnl.dump(&tables::links()).ok()?;
     let mut taken = BTreeSet::new();
     for message in dump.messages().filter(|message| message.kind == libc::RTM_NEWLINK) {
-        // The group of a link that cannot be read cannot be known either.
+        // Give up on a link that cannot be parsed, because its group is unknown.
         let RouteNetlinkMessage::NewLink(link) = message.parse().ok()? else { return None };
         taken.extend(LinkInfo::of(&link).map(|seen| seen.group));
     }
     (FIRST..).find(|group| !taken.contains(group))
 }
 
-/// Links that what should guard them was refused for.
+/// The links that must stay down because the nftables steps that protect them failed.
 #[derive(Default)]
 struct Unguarded {
-    /// All links of pods.
+    /// True if all pod links are affected.
     all: bool,
-    /// Those of some pods.
+    /// Individual pod links that are affected.
     links: BTreeSet<IfName>,
-    /// Tunnels, which may carry nothing that is not encrypted.
+    /// True if tunnels are affected, because the rules that drop unencrypted packets are missing.
     tunnels: bool,
 }
 
 impl Unguarded {
-    fn note(&mut self, steps: &[Step], answers: &[Answer]) {
+    fn record_failures(&mut self, steps: &[Step], answers: &[StepResult]) {
         for (step, _) in steps.iter().zip(answers).filter(|(_, answer)| answer.is_err()) {
             match step.key() {
                 Key::Ruleset | Key::Policy(_) => self.all = true,
@@ -329,8 +346,8 @@ impl Unguarded {
         }
     }
 
-    /// Whether a step would let such a link carry something.
-    fn opens(&self, step: &Step) -> bool {
+    /// Returns true if a step would bring up one of the unprotected links.
+    fn would_bring_up(&self, step: &Step) -> bool {
         let (Step::Create { row: Row::Link(link) } | Step::Change { to: Row::Link(link), .. }) = step else {
             return false;
         };
@@ -343,7 +360,7 @@ impl Unguarded {
     }
 }
 
-/// Whether a row of nftables has plain packets dropped.
+/// Returns true if an nftables row causes unencrypted packets to be dropped.
 fn requires_encryption(row: &Row) -> bool {
     match row {
         Row::Ruleset(ruleset) => ruleset.refuses_plain,
@@ -352,10 +369,10 @@ fn requires_encryption(row: &Row) -> bool {
     }
 }
 
-/// Links by name as they are at this instant.
-pub(crate) struct Found(HashMap<IfName, LinkInfo>);
+/// A snapshot of links by name, freshly read from the kernel.
+pub(crate) struct LinksByName(HashMap<IfName, LinkInfo>);
 
-impl Found {
+impl LinksByName {
     pub(crate) fn get(&self, name: &IfName) -> Option<&LinkInfo> {
         self.0.get(name)
     }
@@ -364,7 +381,8 @@ impl Found {
         self.get(name).map(|seen| seen.index).ok_or(StepError::NoLink)
     }
 
-    /// The port that a MAC address is behind: the kernel would put it into whatever bridge has the port.
+    /// Returns the index of the row's port, provided that the port belongs to the row's bridge. The kernel does not
+    /// check this: it adds the FDB entry to whichever bridge has the port.
     fn port(&self, row: &PortMac) -> Result<u32, StepError> {
         let bridge = self.index(&row.bridge)?;
         let port = self.get(&row.port).filter(|port| port.master == Some(bridge));
@@ -391,7 +409,7 @@ fn group(step: &Step) -> Group {
     }
 }
 
-/// The links that a step names.
+/// Returns the names of all links that a step refers to.
 fn names(step: &Step) -> impl Iterator<Item = &IfName> {
     let (old, row) = match step {
         Step::Create { row } | Step::Remove { row } => (None, row),
@@ -404,32 +422,34 @@ fn names(step: &Step) -> impl Iterator<Item = &IfName> {
     old.into_iter().flat_map(Row::on).chain(row.on()).chain(link).chain(master)
 }
 
-/// The question for what a step did in silence. The kernel tells of a new IPv6 address without duplicate address
-/// detection from a work queue (net/ipv6/addrconf.c, `inet6_addr_add` and `addrconf_dad_work`), and not at all of the
-/// alias of a link that is down (net/core/dev.c, `netdev_state_change`), nor of another `gso_max_size` (net/core/rtnetlink.c,
+/// Returns a query for the result of a step, if the kernel does not report that result in time.
+///
+/// The notification for a new IPv6 address without duplicate address detection comes from a work queue
+/// (net/ipv6/addrconf.c, `inet6_addr_add` and `addrconf_dad_work`). There is none at all for the alias of a link that
+/// is down (net/core/dev.c, `netdev_state_change`) or for a change of `gso_max_size` (net/core/rtnetlink.c,
 /// `do_setlink`).
-fn inquiry(step: &Step, found: &Found) -> Option<Request> {
+fn readback_request(step: &Step, links: &LinksByName) -> Option<Request> {
     let (Step::Create { row } | Step::Change { to: row, .. }) = step else { return None };
     match row {
-        Row::Link(link) if !link.up || has_other_gso_max_size(step) => {
+        Row::Link(link) if !link.up || changes_gso_max_size(step) => {
             Some(Request::new(RouteNetlinkMessage::GetLink(lookup(&link.name)), 0))
         }
         Row::Address(row) if row.address.family() == Family::Ipv6 => {
-            Some(tables::address(found.index(&row.link).ok()?, row.address))
+            Some(tables::address(links.index(&row.link).ok()?, row.address))
         }
         _ => None,
     }
 }
 
-fn has_other_gso_max_size(step: &Step) -> bool {
+fn changes_gso_max_size(step: &Step) -> bool {
     match step {
         Step::Change { from: Row::Link(from), to: Row::Link(to) } => from.gso_max_size != to.gso_max_size,
         _ => false,
     }
 }
 
-/// What a step makes, if that is a link.
-fn made_link(step: &Step) -> Option<&IfName> {
+/// Returns the name of the link that a step creates, if any.
+fn created_link(step: &Step) -> Option<&IfName> {
     match step {
         Step::Create { row: Row::Link(link) } => Some(&link.name),
         _ => None,
@@ -437,34 +457,36 @@ fn made_link(step: &Step) -> Option<&IfName> {
 }
 
 fn first_refusal(plan: &[PlannedRequest], results: Vec<Result<(), Refused>>) -> Option<Refused> {
-    plan.iter().zip(results).find_map(|(wish, result)| {
-        let may = |refused: &Refused| wish.may_fail || wish.may_be_absent && is_absence(refused.errno);
-        result.err().filter(|refused| !may(refused))
+    plan.iter().zip(results).find_map(|(planned, result)| {
+        let is_ignored =
+            |refused: &Refused| planned.may_fail || planned.may_be_absent && is_not_found(refused.errno);
+        result.err().filter(|refused| !is_ignored(refused))
     })
 }
 
-/// What stood on a link that is gone is gone too.
-fn remove(row: &Row, found: &Found) -> Vec<PlannedRequest> {
-    let mut links = row.on().map(|name| found.index(name)).peekable();
-    let stands_on_links = links.peek().is_some();
-    let link = links.find_map(Result::ok);
+/// Builds the requests that remove a row. If the row's link no longer exists, the row was deleted with it.
+fn remove(row: &Row, links: &LinksByName) -> Vec<PlannedRequest> {
+    let mut indexes = row.on().map(|name| links.index(name)).peekable();
+    let needs_link = indexes.peek().is_some();
+    let link = indexes.find_map(Result::ok);
     match (row, link) {
-        (_, None) if stands_on_links => Vec::new(),
+        (_, None) if needs_link => Vec::new(),
         (Row::Qdisc(_), Some(link)) => qdisc::remove(link),
         (Row::Address(row), Some(link)) => write::remove_address(link, row),
         (Row::Fdb(row), Some(link)) => write::remove_fdb(link, row),
         (Row::PortMac(row), Some(_)) => {
-            found.port(row).map(|port| write::remove_port_mac(port, row)).unwrap_or_default()
+            links.port(row).map(|port| write::remove_port_mac(port, row)).unwrap_or_default()
         }
         (Row::Flood(row), Some(link)) => write::remove_flood(link, row),
         (Row::Neighbor(row), Some(link)) => write::remove_neighbor(link, row),
-        (Row::Route(row), _) => routes::remove_route(row, &|name| found.index(name)),
+        (Row::Route(row), _) => routes::remove_route(row, &|name| links.index(name)),
         _ => Vec::new(),
     }
 }
 
-/// ENXIO: the link has no IPv6 (net/ipv6/addrconf.c, `inet6_addr_del`).
-fn is_absence(errno: i32) -> bool {
+/// Returns true if an errno means that the object does not exist. ENXIO means that the link has no IPv6
+/// (net/ipv6/addrconf.c, `inet6_addr_del`).
+fn is_not_found(errno: i32) -> bool {
     matches!(errno, libc::ENODEV | libc::ENOENT | libc::ESRCH | libc::EADDRNOTAVAIL | libc::ENXIO)
 }
 
@@ -479,15 +501,16 @@ fn needs_ipv6(step: &Step) -> bool {
     }
 }
 
-/// What an error number means for a step.
-fn explain(step: &Step, refused: Refused) -> StepError {
+/// Maps the kernel's errno to a [`StepError`], depending on the kind of step.
+fn step_error(step: &Step, refused: Refused) -> StepError {
     let (Step::Create { row } | Step::Change { to: row, .. } | Step::Remove { row }) = step;
     let changes = matches!(step, Step::Change { .. });
     match (refused.errno, row) {
-        // Its name was looked for before (`create_link`).
+        // `create_link` has checked that the name is free, so the conflict is with a VXLAN device of the same VNI and
+        // port.
         (libc::EEXIST, Row::Link(Link { kind: LinkKind::Vxlan { .. }, .. })) => StepError::SameTunnel,
         (libc::EEXIST, _) => StepError::Exists,
-        // Of a device that is set up (drivers/net/vxlan, `vxlan_open`).
+        // Bringing a VXLAN device up binds its UDP port (drivers/net/vxlan, `vxlan_open`).
         (libc::EADDRINUSE, Row::Link(Link { kind: LinkKind::Vxlan { .. }, .. })) => StepError::PortTaken,
         (libc::EOPNOTSUPP, Row::Link(link)) if refused.text == UNKNOWN_KIND => {
             StepError::NoModule { module: module(&link.kind) }
@@ -500,7 +523,7 @@ fn explain(step: &Step, refused: Refused) -> StepError {
         {
             StepError::Gone
         }
-        // A source that no link has, or a gateway that is one of our own addresses.
+        // For a route, EINVAL means that no link has its source address, or that its gateway is a local address.
         (libc::ENETDOWN, _) | (libc::EINVAL, Row::Route(_)) => StepError::NotReady,
         (
             libc::EINVAL | libc::EOPNOTSUPP,
@@ -511,7 +534,7 @@ fn explain(step: &Step, refused: Refused) -> StepError {
     }
 }
 
-/// The kernel module that makes links of a kind.
+/// Returns the name of the kernel module that implements a link type.
 fn module(kind: &LinkKind) -> &'static str {
     match kind {
         LinkKind::Vxlan { .. } => "vxlan",
@@ -528,7 +551,7 @@ mod tests {
 
     use super::*;
 
-    /// Makes a tunnel, in a segment as a port of the network's bridge.
+    /// Returns a step that creates a VXLAN device, optionally as a port of a bridge.
     fn tunnel(master: Option<IfName>) -> Step {
         let (vni, local) = (1_u32.try_into().unwrap(), "192.0.2.1".parse().unwrap());
         Step::Create {
@@ -549,25 +572,25 @@ mod tests {
     }
 
     #[test]
-    fn a_tunnel_says_what_it_lacks() {
+    fn vxlan_errors_name_the_missing_module_or_busy_port() {
         let no_module = Refused { errno: libc::EOPNOTSUPP, text: UNKNOWN_KIND.into() };
         for step in [tunnel(None), tunnel(Some("tartan0".parse().unwrap()))] {
-            assert_eq!(explain(&step, no_module.clone()), StepError::NoModule { module: "vxlan" });
-            assert_eq!(explain(&step, Refused::from_errno(libc::EADDRINUSE)), StepError::PortTaken);
+            assert_eq!(step_error(&step, no_module.clone()), StepError::NoModule { module: "vxlan" });
+            assert_eq!(step_error(&step, Refused::from_errno(libc::EADDRINUSE)), StepError::PortTaken);
         }
     }
 
     #[test]
-    fn settings_of_ipv6_need_it() {
+    fn only_ipv6_sysctls_need_ipv6() {
         let link: IfName = "tartan.1".parse().unwrap();
-        for (key, is_of_ipv6) in [
+        for (key, expected) in [
             (SysctlKey::Ipv4Forward, false),
             (SysctlKey::LinkForward(link.clone()), false),
             (SysctlKey::Ipv6Forward, true),
             (SysctlKey::DisableIpv6(link), true),
         ] {
             let step = Step::Create { row: Row::Sysctl(Sysctl { key, value: 1 }) };
-            assert_eq!(needs_ipv6(&step), is_of_ipv6, "{step}");
+            assert_eq!(needs_ipv6(&step), expected, "{step}");
         }
     }
 }

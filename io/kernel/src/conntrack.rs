@@ -1,6 +1,6 @@
-//! Connections that the kernel tracks (ctnetlink): found, unmarked, added and forgotten.
+//! Connection tracking over ctnetlink: looks up, adds and deletes conntrack entries, and clears their marks.
 //!
-//! The numbers are those of linux/netfilter/nfnetlink_conntrack.h.
+//! Message types and attributes are from linux/netfilter/nfnetlink_conntrack.h.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,34 +18,65 @@ use crate::sockets::TcpSockets;
 use crate::wire::{self, Attributes, address, octets};
 use crate::{KernelError, Refused, TcpConnection};
 
-/// NFNL_SUBSYS_CTNETLINK.
-const CONNECTIONS: u16 = 1 << 8;
-/// IPCTNL_MSG_CT_NEW, IPCTNL_MSG_CT_GET, IPCTNL_MSG_CT_DELETE.
-const NEW: u16 = CONNECTIONS;
-const GET: u16 = CONNECTIONS | 1;
-const DELETE: u16 = CONNECTIONS | 2;
-const TUPLE: u16 = 1;
-const REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const PROTOCOL: u16 = 4;
-const MARK: u16 = 8;
-const ZONE: u16 = 18;
-const MASK: u16 = 21;
-/// The bit that tells the halves of the epochs apart.
-const UPPER: u32 = 1 << 30;
-/// IPS_SEEN_REPLY.
-const ANSWERED: u32 = 1 << 1;
-/// Changes in one send: they must fit the kernel's usual send buffer, and the refusals the receive buffer.
-const TOGETHER: usize = 500;
-const RECEIVE: usize = 8 << 20;
-/// A dump that the kernel says was torn is taken anew, up to this often.
-const DUMPS: usize = 20;
+// Message types. The high byte selects the netfilter subsystem (linux/netfilter/nfnetlink.h).
+const NFNL_SUBSYS_CTNETLINK: u16 = 1;
+const IPCTNL_MSG_CT_NEW: u16 = NFNL_SUBSYS_CTNETLINK << 8;
+const IPCTNL_MSG_CT_GET: u16 = NFNL_SUBSYS_CTNETLINK << 8 | 1;
+const IPCTNL_MSG_CT_DELETE: u16 = NFNL_SUBSYS_CTNETLINK << 8 | 2;
 
-/// Which of our marks.
+// Attributes of a conntrack entry.
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_TIMEOUT: u16 = 7;
+const CTA_MARK: u16 = 8;
+const CTA_ZONE: u16 = 18;
+const CTA_MARK_MASK: u16 = 21;
+
+// Attributes nested in `CTA_TUPLE_ORIG` and `CTA_TUPLE_REPLY`.
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+
+// Attributes nested in `CTA_PROTOINFO`.
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
+
+// Status bits (linux/netfilter/nf_conntrack_common.h).
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const IPS_ASSURED: u32 = 1 << 2;
+const IPS_CONFIRMED: u32 = 1 << 3;
+
+// TCP states and flags (linux/netfilter/nf_conntrack_tcp.h).
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_FIN_WAIT: u8 = 4;
+const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
+
+/// The bit of the conntrack mark that is set for policy epochs in the upper half of their range (see [`Epoch`]).
+const UPPER_HALF_BIT: u32 = 1 << 30;
+/// Maximum number of requests per send. The requests must fit the default send buffer, and their error replies must fit
+/// the receive buffer.
+const REQUESTS_PER_SEND: usize = 500;
+const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting (`NLM_F_DUMP_INTR`).
+const MAX_DUMP_ATTEMPTS: usize = 20;
+
+/// Selects which of Tartan's conntrack marks to clear. A mark holds the policy epoch (a version number that wraps
+/// around) in which the connection was last evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Marks {
     All,
-    /// Those of the half that this epoch is in.
+    /// Marks whose epoch is in the same half of the epoch range as this one.
     HalfOf(Epoch),
 }
 
@@ -54,56 +85,59 @@ impl Marks {
         let is_ours = mark & MARK_MASK != 0;
         match self {
             Marks::All => is_ours,
-            Marks::HalfOf(epoch) => is_ours && (mark & UPPER != 0) == epoch.is_upper(),
+            Marks::HalfOf(epoch) => is_ours && (mark & UPPER_HALF_BIT != 0) == epoch.is_upper(),
         }
     }
 }
 
-/// A connection: its family, and by what it is told from others.
-struct Tracked {
+/// Identifies a conntrack entry by its address family, original tuple and zone.
+struct ConntrackKey {
     family: u8,
-    name: Attributes,
+    attributes: Attributes,
 }
 
-/// Where a connection goes.
+/// The destination of a tracked connection, before and after DNAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Flow {
-    /// The protocol above IP.
+    /// IP protocol number.
     pub(crate) protocol: u8,
-    /// Where its first packet was sent to.
+    /// The original destination, to which the first packet was sent.
     pub(crate) to: SocketAddr,
-    /// Who answers: another one if the destination was translated.
+    /// The source of the replies. It differs from `to` if the destination was translated.
     pub(crate) server: SocketAddr,
 }
 
 impl Flow {
-    /// None for protocols without ports.
+    /// Parses a conntrack entry. Returns `None` for protocols without ports.
     fn read(body: &[u8]) -> Option<Flow> {
-        let (_, protocol, to) = ends(wire::find(body, TUPLE)?)?;
-        let (server, ..) = ends(wire::find(body, REPLY)?)?;
+        let (_, protocol, to) = parse_tuple(wire::find(body, CTA_TUPLE_ORIG)?)?;
+        let (server, ..) = parse_tuple(wire::find(body, CTA_TUPLE_REPLY)?)?;
         Some(Flow { protocol, to, server })
     }
 }
 
-/// A connection that both ends use: one of TCP that is open at one side at least, or one of UDP that was answered.
+/// Parses a conntrack entry if it is active: TCP that is open in at least one direction, or UDP that has seen a reply.
 fn in_use(body: &[u8]) -> Option<Connection> {
     const TCP: u8 = 6;
     const UDP: u8 = 17;
-    /// TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_FIN_WAIT, TCP_CONNTRACK_CLOSE_WAIT.
-    const OPEN: [u8; 3] = [3, 4, 5];
-    let (client, protocol, _) = ends(wire::find(body, TUPLE)?)?;
-    let (server, ..) = ends(wire::find(body, REPLY)?)?;
-    let state = || wire::find(wire::find(wire::find(body, PROTOCOL)?, 1)?, 1)?.first();
-    let status = || wire::find(body, STATUS).and_then(wire::short);
+    const OPEN_STATES: [u8; 3] =
+        [TCP_CONNTRACK_ESTABLISHED, TCP_CONNTRACK_FIN_WAIT, TCP_CONNTRACK_CLOSE_WAIT];
+    let (client, protocol, _) = parse_tuple(wire::find(body, CTA_TUPLE_ORIG)?)?;
+    let (server, ..) = parse_tuple(wire::find(body, CTA_TUPLE_REPLY)?)?;
+    let state = || {
+        let tcp = wire::find(wire::find(body, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
+        wire::find(tcp, CTA_PROTOINFO_TCP_STATE)?.first()
+    };
+    let status = || wire::find(body, CTA_STATUS).and_then(wire::short);
     let is_in_use = match protocol {
-        TCP => state().is_some_and(|state| OPEN.contains(state)),
-        UDP => status().is_some_and(|status| status & ANSWERED != 0),
+        TCP => state().is_some_and(|state| OPEN_STATES.contains(state)),
+        UDP => status().is_some_and(|status| status & IPS_SEEN_REPLY != 0),
         _ => false,
     };
     is_in_use.then_some(Connection { protocol, client, server })
 }
 
-/// Finds out who opened a connection, whoever seems to have after translation.
+/// Finds the original client address of a TCP connection, before any source NAT.
 #[derive(Debug)]
 pub struct ClientLookup {
     connections: Connections,
@@ -111,34 +145,34 @@ pub struct ClientLookup {
 }
 
 impl ClientLookup {
-    /// Looks at the connections of the calling thread's network namespace.
+    /// Opens the lookup in the calling thread's network namespace.
     ///
     /// # Errors
-    /// When the kernel has no netlink for connections, or for sockets.
+    /// Fails if the netfilter or sock_diag netlink socket cannot be opened.
     pub fn open() -> Result<ClientLookup, KernelError> {
         Ok(ClientLookup { connections: Connections::open()?, sockets: TcpSockets::open()? })
     }
 
-    /// Returns the address that a TCP connection was opened from. The ends are as the server sees them. None if no such
-    /// connection is tracked, nor opened by a socket here.
+    /// Returns the original source address of a TCP connection. `client` and `server` are the addresses that the server
+    /// sees. Returns `None` if the connection has neither a conntrack entry nor a local client socket.
     ///
     /// # Errors
-    /// When the kernel does not tell of connections, or of sockets.
+    /// Fails if the conntrack or socket lookup fails.
     pub fn client_of(
         &mut self,
         client: SocketAddr,
         server: SocketAddr,
     ) -> Result<Option<IpAddr>, KernelError> {
-        let tracked = self.connections.opened_from(&client, &server)?;
-        // Not everything is tracked, but whatever is translated.
-        if tracked.is_none() && self.sockets.has(&client, &server)? {
+        let source = self.connections.original_source(&client, &server)?;
+        // Every translated connection is tracked, so an untracked one from a local socket has its original address.
+        if source.is_none() && self.sockets.has(&client, &server)? {
             return Ok(Some(client.ip()));
         }
-        Ok(tracked)
+        Ok(source)
     }
 }
 
-/// The connections of the network namespace that it was opened in.
+/// A ctnetlink socket for the network namespace in which it was opened.
 #[derive(Debug)]
 pub(crate) struct Connections {
     socket: Socket,
@@ -148,72 +182,78 @@ pub(crate) struct Connections {
 
 impl Connections {
     /// # Errors
-    /// When the kernel has no netfilter netlink.
+    /// Fails if the kernel lacks netfilter netlink.
     pub(crate) fn open() -> Result<Connections, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE).map_err(failed)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
         Ok(Connections { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
-    /// Takes marks off all connections that bear them, and says of how many. A connection that gets another one
-    /// meanwhile may lose that too: its next packet is judged.
+    /// Clears the selected marks from all conntrack entries and returns the number of entries affected.
+    ///
+    /// A connection that gets a new mark concurrently may lose that one too. This is harmless: its next packet is
+    /// evaluated against the policies again.
     ///
     /// # Errors
-    /// When the kernel does not tell of connections, or does not let them be changed.
+    /// Fails if the entries cannot be dumped or updated.
     pub(crate) fn unmark(&mut self, marks: Marks) -> Result<usize, KernelError> {
         let filter = match marks {
             Marks::HalfOf(epoch) if epoch.is_upper() => {
-                Attributes::default().number(MARK, UPPER).number(MASK, UPPER)
+                Attributes::default().number(CTA_MARK, UPPER_HALF_BIT).number(CTA_MARK_MASK, UPPER_HALF_BIT)
             }
             _ => Attributes::default(),
         };
-        let bears_one = |body: &[u8]| {
-            let mark = wire::find(body, MARK).and_then(wire::short);
+        let has_mark = |body: &[u8]| {
+            let mark = wire::find(body, CTA_MARK).and_then(wire::short);
             mark.is_some_and(|mark| marks.contain(mark))
         };
-        let marked = self.find(&filter, &|message| tracked(message, &bears_one))?;
-        let unmark = |name: Attributes| name.number(MARK, 0).number(MASK, MARK_MASK);
-        marked.chunks(TOGETHER).try_for_each(|some| self.send(NEW, some, &unmark))?;
+        let marked = self.find(&filter, &|message| conntrack_key(message, &has_mark))?;
+        let unmark = |attributes: Attributes| attributes.number(CTA_MARK, 0).number(CTA_MARK_MASK, MARK_MASK);
+        marked
+            .chunks(REQUESTS_PER_SEND)
+            .try_for_each(|batch| self.send(IPCTNL_MSG_CT_NEW, batch, &unmark))?;
         Ok(marked.len())
     }
 
-    /// Forgets connections. What comes of them next counts as the beginning of a connection.
+    /// Deletes the conntrack entries that match a predicate. The next packet of such a flow counts as a new connection.
     ///
     /// # Errors
-    /// When the kernel does not tell of connections, or does not let them be deleted.
-    pub(crate) fn forget(&mut self, is_wrong: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
-        let is_it = |body: &[u8]| Flow::read(body).is_some_and(is_wrong);
-        let found = self.find(&Attributes::default(), &|message| tracked(message, &is_it))?;
-        found.chunks(TOGETHER).try_for_each(|some| self.send(DELETE, some, &|name| name))
+    /// Fails if the entries cannot be dumped or deleted.
+    pub(crate) fn forget(&mut self, should_delete: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
+        let matches_flow = |body: &[u8]| Flow::read(body).is_some_and(should_delete);
+        let found = self.find(&Attributes::default(), &|message| conntrack_key(message, &matches_flow))?;
+        found
+            .chunks(REQUESTS_PER_SEND)
+            .try_for_each(|batch| self.send(IPCTNL_MSG_CT_DELETE, batch, &|attributes| attributes))
     }
 
-    /// The connections that both ends use, as they are behind all translation.
+    /// Returns the active TCP and UDP connections, with the real client and server addresses regardless of NAT.
     ///
     /// # Errors
-    /// When the kernel does not tell of connections.
+    /// Fails if the entries cannot be dumped.
     pub(crate) fn in_use(&mut self) -> Result<Vec<Connection>, KernelError> {
         self.find(&Attributes::default(), &|message| in_use(message.payload.get(4..)?))
     }
 
-    /// The source of the first packet of the TCP connection whose answers go from `server` to `client`.
-    fn opened_from(
+    /// Returns the original source address of the TCP connection whose replies go from `server` to `client`.
+    fn original_source(
         &mut self,
         client: &SocketAddr,
         server: &SocketAddr,
     ) -> Result<Option<IpAddr>, KernelError> {
         let mut bytes = Vec::new();
-        let answers = Attributes::default().nested(REPLY, tuple(server, client));
-        self.append(&mut bytes, GET, 0, family(client), &answers);
+        let reply_tuple = Attributes::default().nested(CTA_TUPLE_REPLY, tuple(server, client));
+        self.append(&mut bytes, IPCTNL_MSG_CT_GET, 0, family(client), &reply_tuple);
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
             let mut messages = Messages(&self.buffer);
             let Some(message) = messages.find(|message| message.sequence == self.sequence) else { continue };
             if message.kind != NLMSG_ERROR {
-                let tuple = message.payload.get(4..).and_then(|body| wire::find(body, TUPLE));
-                return Ok(tuple.and_then(ends).map(|(source, ..)| source.ip()));
+                let tuple = message.payload.get(4..).and_then(|body| wire::find(body, CTA_TUPLE_ORIG));
+                return Ok(tuple.and_then(parse_tuple).map(|(source, ..)| source.ip()));
             }
             return match outcome(&message) {
                 Err(source) if source.errno != libc::ENOENT => Err(refused("look up", source)),
@@ -222,13 +262,13 @@ impl Connections {
         }
     }
 
-    /// What is read of connections that the kernel's filter lets through.
+    /// Dumps the entries that match the kernel-side `filter` and parses each with `read`. Retries an interrupted dump.
     fn find<T>(
         &mut self,
         filter: &Attributes,
         read: &dyn Fn(&Message<'_>) -> Option<T>,
     ) -> Result<Vec<T>, KernelError> {
-        for _ in 0..DUMPS {
+        for _ in 0..MAX_DUMP_ATTEMPTS {
             if let Some(found) = self.try_dump(filter, read)? {
                 return Ok(found);
             }
@@ -236,41 +276,41 @@ impl Connections {
         Err(KernelError::Restless)
     }
 
-    /// None if the dump was torn.
+    /// Makes one attempt at a dump. Returns `None` if concurrent changes interrupted it.
     fn try_dump<T>(
         &mut self,
         filter: &Attributes,
         read: &dyn Fn(&Message<'_>) -> Option<T>,
     ) -> Result<Option<Vec<T>>, KernelError> {
         let mut bytes = Vec::new();
-        self.append(&mut bytes, GET, NLM_F_DUMP, 0, filter);
+        self.append(&mut bytes, IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, filter);
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
-        let (mut found, mut torn) = (Vec::new(), false);
+        let (mut found, mut interrupted) = (Vec::new(), false);
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
             for message in Messages(&self.buffer).filter(|message| message.sequence == self.sequence) {
-                torn |= message.flags & NLM_F_DUMP_INTR != 0;
+                interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
                     outcome(&message).map_err(|source| refused("dump", source))?;
-                    return Ok((!torn).then_some(found));
+                    return Ok((!interrupted).then_some(found));
                 }
                 found.extend(read(&message));
             }
         }
     }
 
-    /// Sends a request of a kind for each connection, which `finish` completes.
+    /// Sends one request of type `kind` per connection. `finish` appends further attributes to each connection's key.
     fn send(
         &mut self,
         kind: u16,
-        connections: &[Tracked],
+        connections: &[ConntrackKey],
         finish: &dyn Fn(Attributes) -> Attributes,
     ) -> Result<(), KernelError> {
         let mut bytes = Vec::new();
         let first = self.sequence.wrapping_add(1);
         for (position, connection) in connections.iter().enumerate() {
             let flags = if position + 1 == connections.len() { NLM_F_ACK } else { 0 };
-            self.append(&mut bytes, kind, flags, connection.family, &finish(connection.name.clone()));
+            self.append(&mut bytes, kind, flags, connection.family, &finish(connection.attributes.clone()));
         }
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
         loop {
@@ -281,7 +321,7 @@ impl Connections {
                     continue;
                 }
                 match outcome(&message) {
-                    // It came to its end meanwhile.
+                    // ENOENT is not an error: the connection has ended in the meantime.
                     Err(source) if source.errno != libc::ENOENT => return Err(refused("change", source)),
                     _ => {}
                 }
@@ -292,26 +332,33 @@ impl Connections {
         }
     }
 
-    /// Has the kernel track TCP connections that began before it tracked any: from their next packet alone it could not tell who
-    /// opened them. Those that it tracks already stay as they are. Returns how many there are more.
+    /// Adds conntrack entries for TCP connections that were established before connection tracking was enabled. From a
+    /// mid-stream packet alone, the kernel could not tell the client from the server. Existing entries are left
+    /// unchanged. Returns the number of entries added.
     ///
     /// # Errors
-    /// When the kernel refuses one of them; all others are tracked.
+    /// Fails if the kernel rejects an entry. All other entries are still added.
     pub(crate) fn track(&mut self, connections: &[TcpConnection]) -> Result<usize, KernelError> {
         let (mut added, mut refusal) = (0, None);
-        for some in connections.chunks(TOGETHER) {
+        for batch in connections.chunks(REQUESTS_PER_SEND) {
             let mut bytes = Vec::new();
             let first = self.sequence.wrapping_add(1);
-            for connection in some {
+            for connection in batch {
                 let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-                self.append(&mut bytes, NEW, flags, family(&connection.client), &established(connection));
+                self.append(
+                    &mut bytes,
+                    IPCTNL_MSG_CT_NEW,
+                    flags,
+                    family(&connection.client),
+                    &established(connection),
+                );
             }
             self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
             let mut answered = 0;
-            while answered < some.len() {
+            while answered < batch.len() {
                 rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
                 for message in Messages(&self.buffer).filter(|message| message.kind == NLMSG_ERROR) {
-                    if message.sequence.wrapping_sub(first) as usize >= some.len() {
+                    if message.sequence.wrapping_sub(first) as usize >= batch.len() {
                         continue;
                     }
                     answered += 1;
@@ -332,59 +379,63 @@ impl Connections {
     }
 }
 
-/// An established connection of which no packet was seen yet: the kernel takes what it does not know of it from the next ones
-/// (net/netfilter/nf_conntrack_proto_tcp.c, `tcp_in_window`).
+/// Builds the attributes of an established TCP connection for which conntrack has seen no packet yet. The kernel learns
+/// the sequence numbers and windows from the next packets (net/netfilter/nf_conntrack_proto_tcp.c, `tcp_in_window`).
 fn established(TcpConnection { client, server, .. }: &TcpConnection) -> Attributes {
-    const TIMEOUT: u16 = 7;
-    /// And IPS_ASSURED, IPS_CONFIRMED.
-    const BOTH_WAYS: u32 = ANSWERED | 1 << 2 | 1 << 3;
-    /// TCP_CONNTRACK_ESTABLISHED, and how long such a one may be silent.
-    const ESTABLISHED: u8 = 3;
-    const SILENCE: u32 = 432_000;
-    /// IP_CT_TCP_FLAG_BE_LIBERAL, and that it is meant: numbers out of the window are no reason to refuse a packet.
-    const LIBERAL: [u8; 2] = [8, 8];
-    let tcp = Attributes::default().bytes(1, &[ESTABLISHED]).bytes(4, &LIBERAL).bytes(5, &LIBERAL);
+    const STATUS_BITS: u32 = IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED;
+    /// Idle timeout of the entry: five days, the kernel's default for established connections.
+    const ESTABLISHED_TIMEOUT_SECS: u32 = 432_000;
+    /// Flags and mask (`struct nf_ct_tcp_flags`) that make conntrack accept packets outside the TCP window.
+    const LIBERAL: [u8; 2] = [IP_CT_TCP_FLAG_BE_LIBERAL; 2];
+    let tcp = Attributes::default()
+        .bytes(CTA_PROTOINFO_TCP_STATE, &[TCP_CONNTRACK_ESTABLISHED])
+        .bytes(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &LIBERAL)
+        .bytes(CTA_PROTOINFO_TCP_FLAGS_REPLY, &LIBERAL);
     Attributes::default()
-        .nested(TUPLE, tuple(client, server))
-        .nested(REPLY, tuple(server, client))
-        .number(STATUS, BOTH_WAYS)
-        .nested(PROTOCOL, Attributes::default().nested(1, tcp))
-        .number(TIMEOUT, SILENCE)
+        .nested(CTA_TUPLE_ORIG, tuple(client, server))
+        .nested(CTA_TUPLE_REPLY, tuple(server, client))
+        .number(CTA_STATUS, STATUS_BITS)
+        .nested(CTA_PROTOINFO, Attributes::default().nested(CTA_PROTOINFO_TCP, tcp))
+        .number(CTA_TIMEOUT, ESTABLISHED_TIMEOUT_SECS)
 }
 
 fn family(of: &SocketAddr) -> u8 {
     (if of.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
-/// A direction of a TCP connection.
+/// Encodes the tuple for one direction of a TCP connection.
 fn tuple(from: &SocketAddr, to: &SocketAddr) -> Attributes {
     const TCP: u8 = 6;
-    let [source, destination] = if from.is_ipv4() { [1, 2] } else { [3, 4] };
+    let [source, destination] =
+        if from.is_ipv4() { [CTA_IP_V4_SRC, CTA_IP_V4_DST] } else { [CTA_IP_V6_SRC, CTA_IP_V6_DST] };
     let ip = Attributes::default().bytes(source, &octets(from.ip())).bytes(destination, &octets(to.ip()));
-    let ports = Attributes::default().bytes(1, &[TCP]);
-    let ports = ports.bytes(2, &from.port().to_be_bytes()).bytes(3, &to.port().to_be_bytes());
-    Attributes::default().nested(1, ip).nested(2, ports)
+    let ports = Attributes::default().bytes(CTA_PROTO_NUM, &[TCP]);
+    let ports = ports
+        .bytes(CTA_PROTO_SRC_PORT, &from.port().to_be_bytes())
+        .bytes(CTA_PROTO_DST_PORT, &to.port().to_be_bytes());
+    Attributes::default().nested(CTA_TUPLE_IP, ip).nested(CTA_TUPLE_PROTO, ports)
 }
 
 fn refused(action: &'static str, source: Refused) -> KernelError {
     KernelError::Refused { action, object: "tracked connections".into(), source }
 }
 
-/// Source, protocol and destination of a direction.
-fn ends(tuple: &[u8]) -> Option<(SocketAddr, u8, SocketAddr)> {
-    let (ip, ports) = (wire::find(tuple, 1)?, wire::find(tuple, 2)?);
+/// Returns the source, protocol and destination of a tuple.
+fn parse_tuple(tuple: &[u8]) -> Option<(SocketAddr, u8, SocketAddr)> {
+    let (ip, ports) = (wire::find(tuple, CTA_TUPLE_IP)?, wire::find(tuple, CTA_TUPLE_PROTO)?);
     let address = |ipv4, ipv6| address(wire::find(ip, ipv4).or_else(|| wire::find(ip, ipv6))?);
     let port = |kind| wire::find(ports, kind)?.first_chunk().map(|port| u16::from_be_bytes(*port));
-    let end = |address: IpAddr, port| SocketAddr::new(address, port);
-    Some((end(address(1, 3)?, port(2)?), *wire::find(ports, 1)?.first()?, end(address(2, 4)?, port(3)?)))
+    let source = SocketAddr::new(address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(CTA_PROTO_SRC_PORT)?);
+    let destination = SocketAddr::new(address(CTA_IP_V4_DST, CTA_IP_V6_DST)?, port(CTA_PROTO_DST_PORT)?);
+    Some((source, *wire::find(ports, CTA_PROTO_NUM)?.first()?, destination))
 }
 
-/// The connection of a message, if it passes a test.
-fn tracked(message: &Message<'_>, is_wanted: &dyn Fn(&[u8]) -> bool) -> Option<Tracked> {
+/// Returns the key of the conntrack entry in a message, if `is_wanted` accepts the entry's attributes.
+fn conntrack_key(message: &Message<'_>, is_wanted: &dyn Fn(&[u8]) -> bool) -> Option<ConntrackKey> {
     let body = message.payload.get(4..).filter(|body| is_wanted(body))?;
-    let tuple = wire::find(body, TUPLE)?;
-    let name = Attributes::default().nested_bytes(TUPLE, tuple);
-    let zone = wire::find(body, ZONE);
-    let name = zone.into_iter().fold(name, |name, zone| name.bytes(ZONE, zone));
-    Some(Tracked { family: message.byte(0), name })
+    let tuple = wire::find(body, CTA_TUPLE_ORIG)?;
+    let attributes = Attributes::default().nested_bytes(CTA_TUPLE_ORIG, tuple);
+    let zone = wire::find(body, CTA_ZONE);
+    let attributes = zone.into_iter().fold(attributes, |attributes, zone| attributes.bytes(CTA_ZONE, zone));
+    Some(ConntrackKey { family: message.byte(0), attributes })
 }

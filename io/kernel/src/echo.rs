@@ -1,4 +1,5 @@
-//! Sockets for echo requests of our own, their answers, and the requests of others (raw(7), ipv6(7)).
+//! Raw ICMP sockets that send echo requests (pings) and receive both the replies and other hosts' requests (raw(7),
+//! ipv6(7)).
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -14,107 +15,109 @@ use tartan_model::{Family, IfName};
 
 use crate::{KernelError, netns, sys};
 
-/// Room for answers that nobody has taken yet: a few hundred of the longest.
-const QUEUE: usize = 1 << 20;
-/// Room for requests of others: more of them say nothing more.
-const HEARD: usize = 128 << 10;
-/// What is read of a message: the headers, and what our probes carry behind them.
-const READ: usize = 128;
-/// How many messages are taken at most in one go.
-const AT_ONCE: usize = 512;
+/// Receive buffer size for echo replies: enough for a few hundred replies of maximum size.
+const REPLY_BUFFER_SIZE: usize = 1 << 20;
+/// Receive buffer size for incoming echo requests. It is small because further requests add no information.
+const REQUEST_BUFFER_SIZE: usize = 128 << 10;
+/// Number of bytes read from each message: enough for the headers and the payload of Tartan's probes.
+const MAX_READ_LEN: usize = 128;
+/// Maximum number of messages read from a socket in one call.
+const MAX_MESSAGES_PER_DRAIN: usize = 512;
 
-/// A filter that takes nothing.
-const NOTHING: libc::sock_filter = libc::sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 };
+/// A classic BPF instruction (`ret #0`) that drops every packet.
+const DROP_ALL: libc::sock_filter = libc::sock_filter { code: 0x06, jt: 0, jf: 0, k: 0 };
 
-/// An ICMP message that came in: from whom, and its first bytes.
+/// A received ICMP message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heard {
-    /// Who sent it.
+    /// The source address.
     pub from: IpAddr,
-    /// The message from its ICMP header on, as far as it was read.
+    /// The start of the message, beginning with the ICMP header. Long messages are truncated.
     pub message: Vec<u8>,
 }
 
-/// The sockets of one family.
+/// The ICMP sockets for one address family.
 #[derive(Debug)]
-struct Pair {
+struct FamilySockets {
     family: Family,
-    answers: OwnedFd,
+    replies: OwnedFd,
     requests: OwnedFd,
-    /// Sends by the device that it was last bound to, and receives nothing.
+    /// Send-only socket that is bound to the requested device before each send.
     by_device: OwnedFd,
 }
 
-/// Sends echo requests, and hears the answers to them and the requests of others. Never waits.
+/// Sends ICMP echo requests, and receives their replies and other hosts' requests. Never blocks.
 #[derive(Debug)]
 pub struct EchoSockets {
-    pairs: Vec<Pair>,
+    families: Vec<FamilySockets>,
 }
 
 impl EchoSockets {
-    /// Opens sockets in the calling thread's network namespace. The kernel passes on only answers with this id: those to
-    /// other programs wake nobody.
+    /// Opens the sockets in the calling thread's network namespace. A socket filter accepts only replies with the ICMP
+    /// identifier `id`, so replies to other programs cause no wakeups.
     ///
     /// # Errors
-    /// Without CAP_NET_RAW.
+    /// Fails without `CAP_NET_RAW`.
     pub fn open(id: u16) -> Result<EchoSockets, KernelError> {
-        let mut pairs = Vec::new();
+        let mut families = Vec::new();
         for family in Family::ALL {
-            match open_pair(family, id) {
-                Ok(pair) => pairs.push(pair),
-                // A kernel without IPv6.
+            match open_family(family, id) {
+                Ok(sockets) => families.push(sockets),
+                // The kernel has no IPv6.
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
                 Err(error) => return Err(KernelError::Socket(error)),
             }
         }
-        Ok(EchoSockets { pairs })
+        Ok(EchoSockets { families })
     }
 
-    /// Opens sockets in another network namespace, for use by any thread.
+    /// Opens the sockets in another network namespace. Any thread may use the result.
     ///
     /// # Errors
-    /// As [`EchoSockets::open`], and when the namespace cannot be entered.
+    /// Fails like [`EchoSockets::open`], or if the namespace cannot be entered.
     pub fn open_in(netns: BorrowedFd<'_>, id: u16) -> Result<EchoSockets, KernelError> {
         netns::run_in(netns, || EchoSockets::open(id))?
     }
 
-    /// Sends an ICMP message from one of this node's addresses, unfragmented whatever is known of the way's MTU
-    /// (IP_PMTUDISC_PROBE).
+    /// Sends an ICMP message from one of this node's addresses. The message is never fragmented, and the cached path
+    /// MTU is ignored (`IP_PMTUDISC_PROBE`).
     ///
     /// # Errors
-    /// When there is no route, or it does not fit the first link.
+    /// Fails if there is no route, or if the message exceeds the MTU of the outgoing link.
     pub fn send(&self, local: IpAddr, remote: IpAddr, message: &[u8]) -> io::Result<()> {
-        send(&self.pair(remote)?.answers, local, remote, message)
+        send(&self.sockets_for(remote)?.replies, local, remote, message)
     }
 
-    /// As [`EchoSockets::send`], by a device that the routes may not prefer. Some route must lead there by it.
+    /// Sends like [`EchoSockets::send`], but through a specific device. A route to `remote` via that device must exist,
+    /// though it need not be the best route.
     ///
     /// # Errors
-    /// When there is no such device or route, or it does not fit the device.
+    /// Fails if there is no such device or route, or if the message exceeds the device's MTU.
     pub fn send_by(&self, device: &IfName, local: IpAddr, remote: IpAddr, message: &[u8]) -> io::Result<()> {
-        let socket = &self.pair(remote)?.by_device;
+        let socket = &self.sockets_for(remote)?.by_device;
         setsockopt(socket, sockopt::BindToDevice, &OsString::from(device.as_str()))?;
         send(socket, local, remote, message)
     }
 
-    fn pair(&self, remote: IpAddr) -> io::Result<&Pair> {
-        let pair = self.pairs.iter().find(|pair| pair.family == Family::of(remote));
-        pair.ok_or_else(|| Errno::EAFNOSUPPORT.into())
+    fn sockets_for(&self, remote: IpAddr) -> io::Result<&FamilySockets> {
+        let sockets = self.families.iter().find(|sockets| sockets.family == Family::of(remote));
+        sockets.ok_or_else(|| Errno::EAFNOSUPPORT.into())
     }
 
-    /// Descriptors of which one is readable when an answer came.
+    /// Returns the file descriptors to poll for echo replies.
     pub fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.pairs.iter().map(|pair| pair.answers.as_fd())
+        self.families.iter().map(|sockets| sockets.replies.as_fd())
     }
 
-    /// The answers that came since the last call.
+    /// Returns the echo replies received since the last call.
     pub fn answers(&self) -> Vec<(Family, Heard)> {
-        self.pairs.iter().flat_map(|pair| drain(pair.family, &pair.answers)).collect()
+        self.families.iter().flat_map(|sockets| drain(sockets.family, &sockets.replies)).collect()
     }
 
-    /// Echo requests that came since the last call; no descriptor tells of them, so that nobody can wake us by them.
+    /// Returns the echo requests received since the last call. [`EchoSockets::fds`] omits their sockets, so that other
+    /// hosts cannot wake the agent by pinging it.
     pub fn requests(&self) -> Vec<(Family, Heard)> {
-        self.pairs.iter().flat_map(|pair| drain(pair.family, &pair.requests)).collect()
+        self.families.iter().flat_map(|sockets| drain(sockets.family, &sockets.requests)).collect()
     }
 }
 
@@ -143,21 +146,21 @@ fn send(socket: &OwnedFd, local: IpAddr, remote: IpAddr, message: &[u8]) -> io::
     sent.map(drop).map_err(Into::into)
 }
 
-fn open_pair(family: Family, id: u16) -> io::Result<Pair> {
-    let answers = raw(family, QUEUE)?;
-    let requests = raw(family, HEARD)?;
-    let by_device = raw(family, 0)?;
+fn open_family(family: Family, id: u16) -> io::Result<FamilySockets> {
+    let replies = raw_socket(family, REPLY_BUFFER_SIZE)?;
+    let requests = raw_socket(family, REQUEST_BUFFER_SIZE)?;
+    let by_device = raw_socket(family, 0)?;
     let (request, reply) = match family {
         Family::Ipv4 => (8, 0),
         Family::Ipv6 => (128, 129),
     };
-    sys::attach_filter(answers.as_fd(), &only(family, reply, Some(id)))?;
-    sys::attach_filter(requests.as_fd(), &only(family, request, None))?;
-    sys::attach_filter(by_device.as_fd(), &[NOTHING])?;
-    for socket in [&answers, &by_device] {
+    sys::attach_filter(replies.as_fd(), &icmp_filter(family, reply, Some(id)))?;
+    sys::attach_filter(requests.as_fd(), &icmp_filter(family, request, None))?;
+    sys::attach_filter(by_device.as_fd(), &[DROP_ALL])?;
+    for socket in [&replies, &by_device] {
         never_fragment(family, socket)?;
     }
-    Ok(Pair { family, answers, requests, by_device })
+    Ok(FamilySockets { family, replies, requests, by_device })
 }
 
 fn never_fragment(family: Family, socket: &OwnedFd) -> io::Result<()> {
@@ -171,63 +174,68 @@ fn never_fragment(family: Family, socket: &OwnedFd) -> io::Result<()> {
     }
 }
 
-fn raw(family: Family, room: usize) -> io::Result<OwnedFd> {
+fn raw_socket(family: Family, buffer_size: usize) -> io::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = match family {
         Family::Ipv4 => socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp),
         Family::Ipv6 => socket(AddressFamily::Inet6, SockType::Raw, flags, SockProtocol::IcmpV6),
     }?;
-    setsockopt(&socket, sockopt::RcvBuf, &room)?;
+    setsockopt(&socket, sockopt::RcvBuf, &buffer_size)?;
     Ok(socket)
 }
 
-/// A filter for one type, and one id if one is given (Documentation/networking/filter.rst). What it sees begins with
-/// the IP header in IPv4 (net/ipv4/raw.c, `raw_rcv`) and with the ICMP header in IPv6 (net/ipv6/raw.c, `rawv6_rcv`).
-fn only(family: Family, kind: u32, id: Option<u16>) -> Vec<libc::sock_filter> {
+/// Builds a classic BPF filter that accepts one ICMP type and, optionally, one identifier
+/// (Documentation/networking/filter.rst). The filter sees an IPv4 packet from the IP header on (net/ipv4/raw.c,
+/// `raw_rcv`), but an IPv6 packet from the ICMP header on (net/ipv6/raw.c, `rawv6_rcv`).
+fn icmp_filter(family: Family, kind: u32, id: Option<u16>) -> Vec<libc::sock_filter> {
     const LDXB_MSH: u16 = 0xb1;
     const LDX_IMM: u16 = 0x01;
     const LDB_IND: u16 = 0x50;
     const LDH_IND: u16 = 0x48;
     const JEQ: u16 = 0x15;
     const RET: u16 = 0x06;
-    let step = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
+    let instruction = |code, jt, jf, k| libc::sock_filter { code, jt, jf, k };
     let header = match family {
-        Family::Ipv4 => step(LDXB_MSH, 0, 0, 0),
-        Family::Ipv6 => step(LDX_IMM, 0, 0, 0),
+        Family::Ipv4 => instruction(LDXB_MSH, 0, 0, 0),
+        Family::Ipv6 => instruction(LDX_IMM, 0, 0, 0),
     };
-    let mut steps = vec![header, step(LDB_IND, 0, 0, 0)];
+    let mut program = vec![header, instruction(LDB_IND, 0, 0, 0)];
     match id {
         Some(id) => {
-            steps.extend([step(JEQ, 0, 3, kind), step(LDH_IND, 0, 0, 4), step(JEQ, 0, 1, id.into())]);
+            program.extend([
+                instruction(JEQ, 0, 3, kind),
+                instruction(LDH_IND, 0, 0, 4),
+                instruction(JEQ, 0, 1, id.into()),
+            ]);
         }
-        None => steps.push(step(JEQ, 0, 1, kind)),
+        None => program.push(instruction(JEQ, 0, 1, kind)),
     }
-    // All of the packet, or nothing.
-    steps.extend([step(RET, 0, 0, u32::MAX), step(RET, 0, 0, 0)]);
-    steps
+    // Accept the whole packet, or drop it.
+    program.extend([instruction(RET, 0, 0, u32::MAX), instruction(RET, 0, 0, 0)]);
+    program
 }
 
 fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, Heard)> {
-    let mut heard = Vec::new();
-    for _ in 0..AT_ONCE {
+    let mut messages = Vec::new();
+    for _ in 0..MAX_MESSAGES_PER_DRAIN {
         match receive(family, socket) {
-            Ok(Some(one)) => heard.push((family, one)),
+            Ok(Some(message)) => messages.push((family, message)),
             Ok(None) | Err(Errno::EINTR) => {}
-            // Nothing left; any other error is told once and then gone.
+            // The queue is empty. Other socket errors are reported only once, so reading continues after them.
             Err(Errno::EAGAIN) => break,
             Err(_) => {}
         }
     }
-    heard
+    messages
 }
 
-/// None for what is too short to be anything.
+/// Receives one message. Returns `None` if it is too short or has no source address.
 fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<Heard>> {
-    let mut buffer = [0; READ];
+    let mut buffer = [0; MAX_READ_LEN];
     let mut parts = [IoSliceMut::new(&mut buffer)];
-    let got = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, None, MsgFlags::MSG_DONTWAIT)?;
-    let (length, address) = (got.bytes, got.address);
-    let read = buffer.get(..length.min(READ)).unwrap_or_default();
+    let received = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, None, MsgFlags::MSG_DONTWAIT)?;
+    let (length, address) = (received.bytes, received.address);
+    let read = buffer.get(..length.min(MAX_READ_LEN)).unwrap_or_default();
     let message = match family {
         Family::Ipv4 => read.get(usize::from(read.first().copied().unwrap_or(0) & 0xf) * 4..),
         Family::Ipv6 => Some(read),

@@ -1,4 +1,4 @@
-//! What the kernel tells of its own accord (rtnetlink(7), multicast groups).
+//! Receives rtnetlink notifications (rtnetlink(7), multicast groups) and decodes them into [`KernelEvents`].
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,40 +16,51 @@ use tartan_model::{Family, IfName};
 use crate::marks::PROTOCOL;
 use crate::read::{LinkInfo, LinkSummary, Links, interface_address, route_key};
 use crate::route_dependencies::RouteDependencies;
-use crate::routes::leaves_by_ours;
+use crate::routes::uses_owned_link;
 use crate::rtnl::{self, DATAGRAM, Message, Messages};
 use crate::{KernelError, qdisc};
 
-/// Room for notices that nobody has taken yet: about 10,000 routes.
-const QUEUE: usize = 8 << 20;
+/// Receive buffer size for notifications: enough for about 10,000 routes.
+const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
 
-/// RTNLGRP_LINK, NEIGH, TC, IPV4_IFADDR, IPV4_ROUTE, IPV6_IFADDR, IPV6_ROUTE, IPV4_NETCONF, IPV6_NETCONF
-/// (linux/rtnetlink.h).
-const GROUPS: [u32; 9] = [1, 3, 4, 5, 7, 9, 11, 24, 25];
-/// A setting of one link, or of all, changed (linux/rtnetlink.h).
+/// The rtnetlink multicast groups to subscribe to.
+const GROUPS: [u32; 9] = [
+    libc::RTNLGRP_LINK,
+    libc::RTNLGRP_NEIGH,
+    libc::RTNLGRP_TC,
+    libc::RTNLGRP_IPV4_IFADDR,
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV6_IFADDR,
+    libc::RTNLGRP_IPV6_ROUTE,
+    libc::RTNLGRP_IPV4_NETCONF,
+    libc::RTNLGRP_IPV6_NETCONF,
+];
+/// Message type for a change of a per-link or global network sysctl (linux/rtnetlink.h).
 const RTM_NEWNETCONF: u16 = 80;
 
-/// What the kernel told since the last time, in order.
+/// The changes that the kernel has reported since the last poll.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KernelEvents {
-    /// Changes of our rows, and of foreign links.
+    /// Changes to Tartan's rows and to foreign links, in the order in which they happened.
     pub rows: Vec<Notice>,
-    /// Routes of ours may have gone without a word, with an address: the kernel flushes IPv4 routes in silence with
-    /// their source or the last IPv4 address of their link (`fib_sync_down_addr`, `fib_disable_ip`), and takes the
-    /// source from IPv6 routes. Read the routes anew. What goes with a link is among `rows`.
+    /// Routes may have changed without a notification and must be read again.
+    ///
+    /// The kernel silently deletes IPv4 routes when their source address or their link's last IPv4 address is removed
+    /// (`fib_sync_down_addr`, `fib_disable_ip`), and it clears the source of IPv6 routes. Routes that were deleted
+    /// along with their link are reported in `rows`.
     pub routes_stale: bool,
-    /// Somebody else changed our nftables: read the ruleset anew.
+    /// Tartan's nftables ruleset may have changed, for example by another process, and must be read again.
     pub ruleset_stale: bool,
-    /// The same of the table of policies.
+    /// The nftables policy table may have changed and must be read again.
     pub policy_stale: bool,
-    /// A link or an address that could be the uplink's, a default route, or one to where the uplink leads, changed: look at
-    /// the uplink anew.
+    /// The uplink must be detected again, because a candidate link or address, a default route, or a route to the
+    /// `can-reach` address changed.
     pub underlay: bool,
-    /// Some notices are missing: read everything anew.
+    /// Notifications were lost, so the whole state must be read again.
     pub lost: bool,
 }
 
-/// The socket that notices come by; it never blocks.
+/// A non-blocking netlink socket that receives notifications.
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: Socket,
@@ -57,33 +68,34 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Listens to rtnetlink.
+    /// Subscribes to rtnetlink notifications.
     pub(crate) fn open() -> Result<Listener, KernelError> {
         Listener::open_on(NETLINK_ROUTE, &GROUPS)
     }
 
-    /// Listens to groups of any netlink protocol.
+    /// Subscribes to multicast groups of any netlink protocol.
     pub(crate) fn open_on(protocol: isize, groups: &[u32]) -> Result<Listener, KernelError> {
         let socket = rtnl::socket(protocol).map_err(KernelError::Socket)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &QUEUE).map_err(|e| KernelError::Socket(e.into()))?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+            .map_err(|e| KernelError::Socket(e.into()))?;
         for group in groups {
             socket.add_membership(*group).map_err(KernelError::Socket)?;
         }
         Ok(Listener { socket, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
-    /// Hands over all that has come; false if something was lost (ENOBUFS, or a datagram that does not fit).
+    /// Calls `each` for every queued message. Returns false if messages were lost (ENOBUFS, or a truncated datagram).
     pub(crate) fn drain(&mut self, mut each: impl FnMut(Message<'_>)) -> bool {
-        let mut whole = true;
+        let mut is_complete = true;
         loop {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
                 Ok(()) => Messages(&self.buffer).for_each(&mut each),
-                Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return whole,
+                Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return is_complete,
                 Err(error) => {
-                    whole = false;
-                    // Any other error would come again, so it must not be waited out here.
+                    is_complete = false;
+                    // Any other error would repeat, so retrying would loop forever.
                     if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EMSGSIZE)) {
-                        return whole;
+                        return is_complete;
                     }
                 }
             }
@@ -97,32 +109,34 @@ impl AsFd for Listener {
     }
 }
 
-/// Understands one notice after the other.
+/// Decodes rtnetlink notifications into [`KernelEvents`] and keeps the cached links and routes up to date.
 pub(crate) struct EventDecoder<'a> {
     pub(crate) links: &'a mut Links,
     pub(crate) route_dependencies: &'a mut RouteDependencies,
-    /// Routes of others by links of ours.
+    /// Routes that other programs have added on Tartan's links.
     pub(crate) foreign_routes: &'a mut Vec<Route>,
-    /// The uplink is where this address is reached.
+    /// The address from a `can-reach` uplink setting, if any.
     pub(crate) can_reach_target: Option<IpAddr>,
-    /// The settings that are asked for.
-    pub(crate) told: &'a mut BTreeSet<SysctlKey>,
+    /// The sysctls whose changes are reported.
+    pub(crate) subscribed_sysctls: &'a mut BTreeSet<SysctlKey>,
     pub(crate) notices: &'a mut KernelEvents,
-    /// Settings among them whose files are those of another link now.
-    pub(crate) other_files: Vec<SysctlKey>,
-    /// Links, by index, that are new or gone, or whose classifiers somebody may have changed.
+    /// Subscribed sysctls whose link name now refers to a new link, so their files must be watched and read again.
+    pub(crate) replaced_sysctls: Vec<SysctlKey>,
+    /// Indexes of links whose BPF classifier must be checked: the link is new or deleted, or its tc filters may have
+    /// changed.
     pub(crate) classifiers: BTreeSet<u32>,
 }
 
 impl EventDecoder<'_> {
-    /// Foreign routes and neighbours are told by a few bytes at fixed places, and not parsed.
+    /// Decodes one notification. Irrelevant routes and neighbors are mostly recognized from fixed offsets, without
+    /// parsing the whole message.
     pub(crate) fn decode(&mut self, message: Message<'_>) {
-        let understood = match message.kind {
+        let decoded = match message.kind {
             libc::RTM_NEWLINK | libc::RTM_DELLINK => self.link(message),
             libc::RTM_NEWADDR | libc::RTM_DELADDR => self.address(message),
             libc::RTM_NEWROUTE | libc::RTM_DELROUTE => self.route(message),
             libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH => self.neighbor(message),
-            RTM_NEWNETCONF => self.setting(message),
+            RTM_NEWNETCONF => self.netconf(message),
             libc::RTM_NEWQDISC | libc::RTM_DELQDISC => {
                 self.notices.rows.extend(qdisc::notice(&message, self.links));
                 if message.kind == libc::RTM_DELQDISC {
@@ -130,71 +144,72 @@ impl EventDecoder<'_> {
                 }
                 Some(())
             }
-            // struct tcmsg has the index behind the family (linux/rtnetlink.h).
+            // The link index is at offset 4 of struct tcmsg (linux/rtnetlink.h).
             libc::RTM_NEWTFILTER | libc::RTM_DELTFILTER => {
                 self.classifiers.insert(message.word(4));
                 Some(())
             }
             _ => Some(()),
         };
-        if understood.is_none() {
+        if decoded.is_none() {
             tracing::debug!(kind = message.kind, "a notice of the kernel could not be read");
             self.notices.lost = true;
         }
     }
 
-    fn is(&mut self, row: Row) {
+    fn report_present(&mut self, row: Row) {
         self.notices.rows.push(Notice::Is(row));
     }
 
-    fn gone(&mut self, key: Key) {
+    fn report_gone(&mut self, key: Key) {
         self.notices.rows.push(Notice::Gone(key));
     }
 
     fn link(&mut self, message: Message<'_>) -> Option<()> {
-        // A bridge tells of its ports with this family, also that they left it (`br_ifinfo_notify`).
+        // Ignore AF_BRIDGE messages. They describe bridge ports, and their RTM_DELLINK only means that a port left the
+        // bridge (`br_ifinfo_notify`).
         if i32::from(message.byte(0)) != libc::AF_UNSPEC {
             return Some(());
         }
         let Ok(parsed) = message.parse() else {
-            // Reading everything anew would not make a foreign link more readable.
+            // Request a full read only for Tartan's own links. A foreign link would fail to parse again.
             return self.links.ours(message.link_index()?).is_none().then_some(());
         };
         match parsed {
             RouteNetlinkMessage::NewLink(link) => {
-                // A name that we cannot write down is no name of ours.
+                // A link whose name is not a valid `IfName` cannot be Tartan's.
                 if let Some(seen) = LinkInfo::of(&link) {
-                    self.link_is(&seen);
+                    self.link_updated(&seen);
                 }
             }
-            RouteNetlinkMessage::DelLink(link) => self.link_gone(link.header.index),
+            RouteNetlinkMessage::DelLink(link) => self.link_deleted(link.header.index),
             _ => {}
         }
         Some(())
     }
 
-    fn link_is(&mut self, seen: &LinkInfo) {
+    fn link_updated(&mut self, seen: &LinkInfo) {
         let row = self.links.row(seen);
-        let before = self.links.learn(seen);
+        let before = self.links.insert(seen);
         if let Some(before) = &before
             && (before.name != seen.name || before.ours && row.is_none())
         {
-            // The routes stay, and may have to be told by another name.
-            self.notices.routes_stale |= self.route_dependencies.is_under(&before.name, None);
-            self.gone(Key::Link(before.name.clone()));
-            // What is on it is known by its old name.
+            // The link's routes still exist, but may have to be reported under its new name.
+            self.notices.routes_stale |= self.route_dependencies.has_route_on(&before.name, None);
+            self.report_gone(Key::Link(before.name.clone()));
+            // The rows on a renamed link still refer to its old name, so everything must be read again.
             self.notices.lost |= before.name != seen.name && row.is_some();
         }
         if !seen.up {
-            self.flushed(&seen.name);
+            self.flush_routes_on(&seen.name);
         }
         match row {
             Some(row) => {
-                // It may come from another namespace, where nobody guards it.
+                // The link may have come from another namespace, in which case it has no BPF classifier.
                 if before.is_none_or(|before| !before.ours) {
                     self.classifiers.insert(seen.index);
                 }
-                self.is(Row::Link(row));
+                self.report_present(Row::Link(row));
             }
             None => {
                 let now = LinkSummary::new(seen, false);
@@ -203,7 +218,8 @@ impl EventDecoder<'_> {
                         let settings =
                             [SysctlKey::AcceptRa, SysctlKey::UplinkForward, SysctlKey::UplinkRpFilter];
                         let settings = settings.map(|setting| setting(now.name.clone()));
-                        self.other_files.extend(settings.into_iter().filter(|key| self.told.contains(key)));
+                        self.replaced_sysctls
+                            .extend(settings.into_iter().filter(|key| self.subscribed_sysctls.contains(key)));
                     }
                     self.notices.underlay |= !self.links.is_our_name(&now.name);
                     self.notices.rows.push(Notice::Foreign(now.name, ForeignLink { up: now.up }));
@@ -212,47 +228,49 @@ impl EventDecoder<'_> {
         }
     }
 
-    fn link_gone(&mut self, index: u32) {
-        if let Some(before) = self.links.forget(index) {
+    fn link_deleted(&mut self, index: u32) {
+        if let Some(before) = self.links.remove(index) {
             self.classifiers.insert(index);
-            // Names are not used again, and nobody asks for their settings any more.
-            self.told.remove(&SysctlKey::LinkForward(before.name.clone()));
-            self.told.remove(&SysctlKey::LinkRpFilter(before.name.clone()));
-            self.told.remove(&SysctlKey::DisableIpv6(before.name.clone()));
-            self.told.remove(&SysctlKey::RouteLocalnet(before.name.clone()));
-            self.flushed(&before.name);
+            // Tartan does not reuse link names, so unsubscribe from this link's sysctls.
+            self.subscribed_sysctls.remove(&SysctlKey::LinkForward(before.name.clone()));
+            self.subscribed_sysctls.remove(&SysctlKey::LinkRpFilter(before.name.clone()));
+            self.subscribed_sysctls.remove(&SysctlKey::DisableIpv6(before.name.clone()));
+            self.subscribed_sysctls.remove(&SysctlKey::RouteLocalnet(before.name.clone()));
+            self.flush_routes_on(&before.name);
             self.notices.underlay |= !self.links.is_our_name(&before.name);
-            self.gone(Key::Link(before.name));
+            self.report_gone(Key::Link(before.name));
         }
     }
 
-    /// A link is down or gone, and with it the routes on it, those of IPv4 in silence (`fib_sync_down_dev`). Whether a route
-    /// with other next hops stays is read from the kernel.
-    fn flushed(&mut self, link: &IfName) {
+    /// Reports the routes on a link that went down or was deleted as gone. The kernel deletes IPv4 routes without a
+    /// notification (`fib_sync_down_dev`). A multipath route with next hops on other links may survive, so it triggers
+    /// a new route dump.
+    fn flush_routes_on(&mut self, link: &IfName) {
         let (routes, has_others) = self.route_dependencies.take(link);
         self.notices.routes_stale |= has_others;
         for (dst, metric) in routes {
-            self.gone(Key::Route(dst, metric));
+            self.report_gone(Key::Route(dst, metric));
         }
         for route in self.foreign_routes.extract_if(.., |route| route.is_on(link)).collect::<Vec<_>>() {
-            self.foreign_gone(&route);
+            self.foreign_route_deleted(&route);
         }
     }
 
-    /// Which of two routes with one destination and metric is left, only the kernel knows.
-    fn foreign_gone(&mut self, route: &Route) {
+    /// Handles the deletion of a foreign route. If Tartan has a route with the same destination and metric, only a new
+    /// route dump can show which of the two remains.
+    fn foreign_route_deleted(&mut self, route: &Route) {
         let key = (route.dst, route.metric);
         if self.route_dependencies.has(key) {
             self.notices.routes_stale = true;
         } else {
-            self.gone(Key::Route(key.0, key.1));
+            self.report_gone(Key::Route(key.0, key.1));
         }
     }
 
-    /// Takes in a route of others if it leaves by a link of ours; returns whether it does. One that stands behind a route of ours
-    /// hurts nobody.
+    /// Records a foreign route if it uses one of Tartan's links, and returns whether it does. The route is not reported
+    /// if Tartan has a route with the same destination and metric, which hides it.
     fn foreign_route(&mut self, message: &Message<'_>) -> bool {
-        if !leaves_by_ours(message, self.links) {
+        if !uses_owned_link(message, self.links) {
             return false;
         }
         let Ok(RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route)) = message.parse()
@@ -265,10 +283,10 @@ impl EventDecoder<'_> {
             if message.kind == libc::RTM_NEWROUTE {
                 self.foreign_routes.push(route.clone());
                 if !self.route_dependencies.has((route.dst, route.metric)) {
-                    self.is(Row::Route(route));
+                    self.report_present(Row::Route(route));
                 }
             } else if self.foreign_routes.len() < known {
-                self.foreign_gone(&route);
+                self.foreign_route_deleted(&route);
             }
         }
         true
@@ -288,34 +306,37 @@ impl EventDecoder<'_> {
         };
         let row = self.links.address(&address);
         self.notices.underlay |= row.is_none() && self.links.is_underlay(index);
-        let there = message.kind == libc::RTM_NEWADDR;
-        if !there {
+        let exists = message.kind == libc::RTM_NEWADDR;
+        if !exists {
             self.address_lost(index, interface_address(&address)?.address());
         }
         match row {
-            Some(row) if there => self.is(Row::Address(row)),
-            Some(row) => self.gone(Key::Address(row.link, row.address)),
-            // Somebody may have put another mark in the place of ours.
+            Some(row) if exists => self.report_present(Row::Address(row)),
+            Some(row) => self.report_gone(Key::Address(row.link, row.address)),
+            // Another process may have replaced Tartan's loopback address with the same address under another protocol
+            // number.
             None if self.links.is_loopback(index) => {
                 let name = self.links.name(index)?.clone();
-                self.gone(Key::Address(name, interface_address(&address)?));
+                self.report_gone(Key::Address(name, interface_address(&address)?));
             }
             None => {}
         }
         Some(())
     }
 
-    /// Other links may have the same address, and this link others: only the kernel knows whether routes went.
+    /// Marks the routes as stale if removing this address may have deleted some. Only a new route dump can tell,
+    /// because another link may have the same address and this link may have further addresses.
     fn address_lost(&mut self, link: u32, address: IpAddr) {
         let family = Family::of(address);
         let link = self.links.name(link).filter(|_| family == Family::Ipv4);
         self.notices.routes_stale |= self.route_dependencies.has_source(address)
-            || link.is_some_and(|link| self.route_dependencies.is_under(link, Some(family)))
+            || link.is_some_and(|link| self.route_dependencies.has_route_on(link, Some(family)))
             || link.is_some_and(|link| self.foreign_routes.iter().any(|route| route.is_on(link)));
     }
 
     fn route(&mut self, message: Message<'_>) -> Option<()> {
-        // struct rtmsg: destination length, table and protocol are bytes 1, 4 and 5; RTM_F_CLONED marks cached copies.
+        // In struct rtmsg, bytes 1, 4 and 5 are the prefix length, table and protocol. RTM_F_CLONED marks cached
+        // routes.
         const RTM_F_CLONED: u32 = 0x200;
         if message.byte(4) != libc::RT_TABLE_MAIN || message.word(8) & RTM_F_CLONED != 0 {
             return Some(());
@@ -328,18 +349,20 @@ impl EventDecoder<'_> {
         }
         let route = match message.parse() {
             Ok(RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route)) => route,
-            // Reading everything anew would not make a foreign route more readable.
+            // Request a full read only if one of Tartan's routes may be affected. A foreign route would fail to parse
+            // again.
             _ => return (!ours && !replaced).then_some(()),
         };
-        let leads_to = |sought: &IpAddr| route_key(&route).is_some_and(|(dst, _)| dst.contains(*sought));
-        self.notices.underlay |= !ours && self.can_reach_target.as_ref().is_some_and(leads_to);
+        let covers = |target: &IpAddr| route_key(&route).is_some_and(|(dst, _)| dst.contains(*target));
+        self.notices.underlay |= !ours && self.can_reach_target.as_ref().is_some_and(covers);
         if !ours && !replaced {
             return Some(());
         }
         let row = self.links.route(&route);
         let is_deleted = message.kind == libc::RTM_DELROUTE;
         let named = row.as_ref().map_or(0, |row| row.next_hops().len());
-        // IPv6 deletes next hops one by one when their links go (`fib6_del_route`).
+        // The kernel deletes IPv6 next hops one at a time along with their links (`fib6_del_route`), so the route may
+        // remain.
         if is_deleted && self.route_dependencies.has_more_next_hops(route_key(&route)?, named) {
             self.notices.routes_stale = true;
             return Some(());
@@ -347,13 +370,14 @@ impl EventDecoder<'_> {
         match row.filter(|_| !is_deleted) {
             Some(row) => {
                 self.route_dependencies.add(&row);
-                self.is(Row::Route(row));
+                self.report_present(Row::Route(row));
             }
-            // Gone, or a foreign route was put in the place of one that may be ours, of which the kernel says no more.
+            // The route was deleted, or a foreign route replaced it. The kernel sends no deletion for a replaced route,
+            // which may have been Tartan's.
             None => {
                 let (dst, metric) = route_key(&route)?;
                 self.route_dependencies.remove((dst, metric));
-                self.gone(Key::Route(dst, metric));
+                self.report_gone(Key::Route(dst, metric));
                 self.notices.routes_stale |=
                     self.foreign_routes.iter().any(|other| (other.dst, other.metric) == (dst, metric));
                 if !ours {
@@ -364,12 +388,13 @@ impl EventDecoder<'_> {
         Some(())
     }
 
-    /// struct netconfmsg is the family alone, which attributes follow (linux/netconf.h).
-    fn setting(&mut self, message: Message<'_>) -> Option<()> {
+    /// Decodes a change of the forwarding or `rp_filter` sysctls. The attributes follow struct netconfmsg, which holds
+    /// only the address family (linux/netconf.h).
+    fn netconf(&mut self, message: Message<'_>) -> Option<()> {
         const NETCONFA_IFINDEX: u16 = 1;
         const NETCONFA_FORWARDING: u16 = 2;
         const NETCONFA_RP_FILTER: u16 = 3;
-        const ALL: i32 = -1;
+        const NETCONFA_IFINDEX_ALL: i32 = -1;
         let find = |kind: u16| {
             let mut attributes = NlasIterator::new(message.payload.get(4..)?).filter_map(Result::ok);
             let found = attributes.find(|attribute| attribute.kind() == kind)?;
@@ -383,46 +408,46 @@ impl EventDecoder<'_> {
             own.or_else(|| self.links.name(index).cloned().map(other)).filter(|_| family == libc::AF_INET)
         };
         let forwarding = match (family, index) {
-            (libc::AF_INET, ALL) => Some(SysctlKey::Ipv4Forward),
-            (libc::AF_INET6, ALL) => Some(SysctlKey::Ipv6Forward),
+            (libc::AF_INET, NETCONFA_IFINDEX_ALL) => Some(SysctlKey::Ipv4Forward),
+            (libc::AF_INET6, NETCONFA_IFINDEX_ALL) => Some(SysctlKey::Ipv6Forward),
             _ => of_link(SysctlKey::LinkForward, SysctlKey::UplinkForward),
         };
         let reverse = of_link(SysctlKey::LinkRpFilter, SysctlKey::UplinkRpFilter);
-        let told = [(forwarding, value(NETCONFA_FORWARDING)), (reverse, value(NETCONFA_RP_FILTER))];
-        for (key, value) in told.into_iter().filter_map(|(key, value)| key.zip(value)) {
-            if self.told.contains(&key) {
-                self.is(Row::Sysctl(Sysctl { key, value }));
+        let reported = [(forwarding, value(NETCONFA_FORWARDING)), (reverse, value(NETCONFA_RP_FILTER))];
+        for (key, value) in reported.into_iter().filter_map(|(key, value)| key.zip(value)) {
+            if self.subscribed_sysctls.contains(&key) {
+                self.report_present(Row::Sysctl(Sysctl { key, value }));
             }
         }
         Some(())
     }
 
     fn neighbor(&mut self, message: Message<'_>) -> Option<()> {
-        // struct ndmsg: family and link are at 0 and 4.
+        // In struct ndmsg, the family is at offset 0 and the link index at offset 4.
         if self.links.ours(message.word(4)).is_none() {
             return Some(());
         }
-        let there = message.kind == libc::RTM_NEWNEIGH;
+        let exists = message.kind == libc::RTM_NEWNEIGH;
         let (RouteNetlinkMessage::NewNeighbour(entry) | RouteNetlinkMessage::DelNeighbour(entry)) =
             message.parse().ok()?
         else {
             return None;
         };
         if i32::from(message.byte(0)) == libc::AF_BRIDGE {
-            self.fdb(&entry, there);
+            self.fdb(&entry, exists);
         } else if let Some((key, row)) = self.links.neighbor(&entry) {
-            match row.filter(|_| there) {
-                Some(row) => self.is(Row::Neighbor(row)),
-                None => self.gone(key),
+            match row.filter(|_| exists) {
+                Some(row) => self.report_present(Row::Neighbor(row)),
+                None => self.report_gone(key),
             }
         }
         Some(())
     }
 
-    fn fdb(&mut self, entry: &NeighbourMessage, there: bool) {
+    fn fdb(&mut self, entry: &NeighbourMessage, exists: bool) {
         match self.links.fdb(entry) {
-            Some(row) if there => self.is(row),
-            Some(row) => self.gone(row.key()),
+            Some(row) if exists => self.report_present(row),
+            Some(row) => self.report_gone(row.key()),
             None => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The kernel of one network namespace: opened, read, listened to.
+//! [`Kernel`], the handle for one network namespace: opens the sockets, reads the state and receives notifications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,80 +21,80 @@ use crate::message::link_by_index;
 use crate::programs::Programs;
 use crate::read::{LinkInfo, Links};
 use crate::route_dependencies::RouteDependencies;
-use crate::routes::leaves_by_ours;
+use crate::routes::uses_owned_link;
 use crate::sysctl::{Settings, Watch};
 use crate::xfrm::Xfrm;
 use crate::{
     Denied, Dump, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft, qdisc, tables,
 };
 
-/// The kernel of one network namespace, as far as it concerns us.
+/// Reads, changes and monitors the kernel's network state in one network namespace.
 #[derive(Debug)]
 pub struct Kernel {
     pub(crate) requests: Rtnl,
     pub(crate) links: Links,
     pub(crate) adopted: BTreeMap<NetnsToken, OwnedFd>,
     pub(crate) settings: Settings,
-    /// Our nftables: only a node has them, and only where the kernel can.
+    /// Tartan's nftables tables. `None` in a pod, and if the kernel lacks nftables.
     pub(crate) filter: Option<Filter>,
-    /// IPsec between nodes: only a node has it, from the first state on, or if the kernel's module for it is loaded.
+    /// IPsec between nodes. Opened on first use, or at startup on a node whose XFRM module is already loaded.
     pub(crate) xfrm: Option<Xfrm>,
-    /// BPF programs that guard instead of nftables rules.
+    /// Anti-spoofing BPF programs, if they are used instead of nftables rules.
     pub(crate) programs: Option<Programs>,
-    /// BPF programs of previous agents, which are removed once nftables guards.
+    /// BPF programs left by previous agents. They are removed once the equivalent nftables rules are in place.
     pub(crate) former_programs: Option<Pins>,
-    /// The namespace, when it is not that of the process.
+    /// The network namespace, if it differs from the process's own.
     pub(crate) netns: Option<OwnedFd>,
-    /// The uplink is where this address is reached: routes to it matter.
+    /// The address from a `can-reach` uplink setting. A change of a route to this address may change the uplink.
     pub(crate) can_reach_target: Option<IpAddr>,
-    /// Whether the kernel has IPv6; with `ipv6.disable=1` it has none.
+    /// Whether the kernel supports IPv6. False if it was booted with `ipv6.disable=1`.
     pub(crate) ipv6: bool,
     pub(crate) announcer: Announcer,
     listener: Listener,
     route_dependencies: RouteDependencies,
-    /// Routes of others by links of ours.
+    /// Routes that other programs have added on Tartan's links.
     foreign_routes: Vec<Route>,
-    /// Settings that somebody asked for: of these changes are told.
-    told: BTreeSet<SysctlKey>,
+    /// Sysctls that the caller has read. Only changes to these are reported as events.
+    subscribed_sysctls: BTreeSet<SysctlKey>,
     watch: Watch,
-    /// Heard and not yet taken.
+    /// Events that were received but not yet returned by [`Kernel::poll_events`].
     pub(crate) pending: KernelEvents,
     next_token: u64,
 }
 
-/// Writes Tartan's nftables and receives their notifications.
+/// Writes Tartan's nftables tables and receives their notifications.
 #[derive(Debug)]
 pub(crate) struct Filter {
     pub(crate) ruleset: nft::Ruleset,
     pub(crate) policy: nft::Policy,
     listener: nft::Listener,
-    /// What others have for forwarded packets; None if that may have changed since.
+    /// Cache of other programs' chains that filter forwarded packets. `None` if they must be read again.
     foreign: Option<Vec<ForeignChain>>,
 }
 
 impl Filter {
     fn open() -> Result<Filter, KernelError> {
-        // Listening begins first, so that nothing is missed.
+        // Subscribe to notifications first, so that no change is missed.
         let listener = nft::Listener::open()?;
         Ok(Filter { ruleset: nft::Ruleset::open()?, policy: nft::Policy::open()?, listener, foreign: None })
     }
 
-    /// What others told of since the last time.
-    fn hear(&mut self) -> nft::Heard {
+    /// Returns the nftables changes reported since the last call.
+    fn drain_notifications(&mut self) -> nft::Heard {
         let ports = nft::Ports { ruleset: self.ruleset.port(), policy: self.policy.port() };
-        let heard = self.listener.drain(ports);
-        if heard.foreign {
+        let changes = self.listener.drain(ports);
+        if changes.foreign {
             self.foreign = None;
         }
-        heard
+        changes
     }
 }
 
 impl Kernel {
-    /// Opens the kernel of the calling thread's network namespace, for use by threads in that namespace.
+    /// Opens the calling thread's network namespace. Only threads in that namespace may use the result.
     ///
     /// # Errors
-    /// When there is no rtnetlink, or without CAP_NET_ADMIN.
+    /// Fails if rtnetlink is unavailable, or without `CAP_NET_ADMIN`.
     pub fn open(marks: Marks) -> Result<Kernel, KernelError> {
         let (filter, xfrm) = match &marks {
             Marks::Node => (open_filter()?, Xfrm::open_if_loaded()),
@@ -116,17 +116,17 @@ impl Kernel {
             can_reach_target: None,
             route_dependencies: RouteDependencies::default(),
             foreign_routes: Vec::new(),
-            told: BTreeSet::new(),
+            subscribed_sysctls: BTreeSet::new(),
             watch: Watch::default(),
             pending: KernelEvents::default(),
             next_token: 1,
         })
     }
 
-    /// Opens the kernel of another network namespace, for use by any thread.
+    /// Opens another network namespace. Any thread may use the result.
     ///
     /// # Errors
-    /// As [`Kernel::open`], and when the namespace cannot be entered.
+    /// Fails like [`Kernel::open`], or if the namespace cannot be entered.
     pub fn open_in(netns: BorrowedFd<'_>, marks: Marks) -> Result<Kernel, KernelError> {
         let keep = netns
             .try_clone_to_owned()
@@ -135,10 +135,11 @@ impl Kernel {
         Ok(Kernel { netns: Some(keep), ..kernel })
     }
 
-    /// The families of which another network namespace has a default route, whoever made it.
+    /// Returns the address families that have a default route in a network namespace, regardless of who added the
+    /// route.
     ///
     /// # Errors
-    /// When the namespace cannot be entered or read.
+    /// Fails if the namespace cannot be entered or read.
     pub fn default_routes(netns: BorrowedFd<'_>) -> Result<BTreeSet<Family>, KernelError> {
         netns::run_in(netns, || {
             let mut rtnl = Rtnl::open()?;
@@ -159,49 +160,51 @@ impl Kernel {
         })?
     }
 
-    /// Returns the name that the pod's end of a veth pair has in another network namespace, where it is known by its MAC
-    /// address; None if it is not there.
+    /// Returns the name of the veth interface with this MAC address in a network namespace, or `None` if there is none.
+    /// This finds the pod's end of a veth pair after a container runtime has moved and renamed it.
     ///
     /// # Errors
-    /// When the namespace cannot be entered or read.
+    /// Fails if the namespace cannot be entered or read.
     pub fn interface_with_mac(netns: BorrowedFd<'_>, mac: Mac) -> Result<Option<IfName>, KernelError> {
         netns::run_in(netns, || {
             let dump = Rtnl::open()?.dump(&tables::links())?;
             let mut links = dump.messages().filter_map(|message| LinkInfo::read(&message));
-            // A bridge in the container may have the address of its port.
+            // Check the kind too: a bridge in the container may have inherited the MAC address of its port.
             let found = links.find(|link| link.kind == Some(LinkKind::Veth) && link.mac == Some(mac));
             Ok(found.map(|link| link.name))
         })?
     }
 
-    /// Reads and writes sysctls below this folder instead of `/proc/sys`: in a container, below a mount of the host's. Call it
-    /// before [`Kernel::save_settings_in`].
+    /// Reads and writes sysctls under `folder` instead of `/proc/sys`. An agent in a container uses this to reach a
+    /// mount of the host's sysctls. Call it before [`Kernel::save_settings_in`].
     pub fn use_sysctls_below(&mut self, folder: PathBuf) {
         self.settings = Settings::below(folder);
     }
 
-    /// The folder that sysctls are read and written below.
+    /// Returns the directory under which sysctls are read and written.
     pub fn sysctl_folder(&self) -> &Path {
         self.settings.folder()
     }
 
-    /// Keeps the value that a sysctl had before we first changed it in this JSON file, an object of paths below
-    /// `/proc/sys` to values. A sysctl whose old value cannot be kept is not changed.
+    /// Sets the JSON file in which each sysctl's original value is saved before Tartan first changes it. The file maps
+    /// paths under `/proc/sys` to values. If the original value cannot be saved, the sysctl is not changed.
     pub fn save_settings_in(&mut self, path: PathBuf) {
         self.settings.save_in(path);
     }
 
-    /// Records in this file which families' forwarding the agent has switched on. The file must not outlive a boot.
+    /// Sets the file that records for which address families the agent has enabled IP forwarding. The file must not
+    /// survive a reboot.
     pub fn note_forwarding_in(&mut self, path: PathBuf) {
         self.settings.note_forwarding_in(path);
     }
 
-    /// Sets Docker's `FORWARD` policy where the agent has switched forwarding on. That happens once, so that an administrator can
-    /// change the policy afterwards.
-    pub(crate) fn follow_forwarding(&mut self) {
+    /// Sets the policy of the `FORWARD` chain to DROP on a Docker host, for each family whose IP forwarding the agent
+    /// enabled. Docker does this only if it enables forwarding itself. The policy is set once, so that an administrator
+    /// can change it afterwards.
+    pub(crate) fn set_docker_forward_policy(&mut self) {
         let Some(filter) = &mut self.filter else { return };
-        for family in filter.ruleset.settle_drops(self.settings.switched_on()) {
-            if let Err(error) = self.settings.forget_switched_on(family) {
+        for family in filter.ruleset.settle_drops(self.settings.enabled_forwarding()) {
+            if let Err(error) = self.settings.clear_enabled_forwarding(family) {
                 tracing::warn!("cannot record that the {family} policy of FORWARD was set: {error}");
             }
         }
@@ -213,7 +216,8 @@ impl Kernel {
         }
     }
 
-    /// Takes a namespace in, so that [`tartan_dataplane::Peer`] can name it. It stays alive until it is released.
+    /// Registers a network namespace and returns a token by which a [`tartan_dataplane::Peer`] can refer to it. The
+    /// namespace is kept alive until [`Kernel::release`] is called.
     pub fn adopt(&mut self, netns: OwnedFd) -> NetnsToken {
         let token = NetnsToken(self.next_token);
         self.next_token += 1;
@@ -221,25 +225,26 @@ impl Kernel {
         token
     }
 
-    /// Lets go of a namespace; nothing happens if the token is unknown.
+    /// Closes a namespace registered with [`Kernel::adopt`]. Does nothing if the token is unknown.
     pub fn release(&mut self, token: NetnsToken) {
         self.adopted.remove(&token);
     }
 
-    /// The namespace that a token stands for.
+    /// Returns the namespace registered under a token.
     pub fn netns(&self, token: NetnsToken) -> Option<BorrowedFd<'_>> {
         self.adopted.get(&token).map(AsFd::as_fd)
     }
 
-    /// Reads everything of ours, and these sysctls; one that the kernel does not have is left out. Notices of before are
-    /// dropped, those about the underlay too: look at the uplink after this.
+    /// Reads all of Tartan's kernel objects and the given sysctls. Sysctls that the kernel lacks are omitted.
+    ///
+    /// Pending notifications are discarded, including those about the underlay, so detect the uplink again afterwards.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the kernel's state cannot be read.
     pub fn read(&mut self, sysctls: &[SysctlKey]) -> Result<KernelState, KernelError> {
         self.listener.drain(|_| ());
         self.pending = KernelEvents::default();
-        sysctls.iter().for_each(|key| self.listen_to(key));
+        sysctls.iter().for_each(|key| self.subscribe_to_sysctl(key));
         let seen = self.read_links()?;
         let mut rows = self.read_ruleset()?;
         rows.extend(self.read_policy()?);
@@ -252,42 +257,44 @@ impl Kernel {
         rows.extend(self.read_routes()?);
         let netns = self.netns.as_ref().map(AsFd::as_fd);
         let settings = self.settings.read(netns, sysctls)?;
-        self.settings.keep(&settings);
+        self.settings.save_loopback_values(&settings);
         rows.extend(settings.into_iter().map(Row::Sysctl));
         self.guard_all(&seen, &mut rows);
-        // All at once: a tree that grows by and by, in order, is half empty.
+        // Build the B-tree in bulk: inserting sorted rows one at a time would leave its nodes half empty.
         Ok(KernelState { rows: rows.into_iter().collect(), foreign: self.links.foreign().collect() })
     }
 
-    /// Has the kernel take note of these links' carrier at once: see [`Rtnl::sync_carrier`].
+    /// Makes the kernel process pending carrier changes of these links immediately. See [`Rtnl::sync_carrier`].
     pub fn sync_carrier<'a>(&mut self, links: impl IntoIterator<Item = &'a IfName>) {
         links.into_iter().for_each(|link| self.requests.sync_carrier(link));
     }
 
-    /// Reads one setting, and tells of its changes from now on as far as they can be known; None where the kernel has
-    /// no such setting or does not let it be read.
+    /// Reads one sysctl and subscribes to its changes, where they can be detected. Returns `None` if the sysctl does
+    /// not exist or is unreadable.
     pub fn read_sysctl(&mut self, key: &SysctlKey) -> Option<Row> {
-        self.listen_to(key);
+        self.subscribe_to_sysctl(key);
         let netns = self.netns.as_ref().map(AsFd::as_fd);
         let mut found = self.settings.read(netns, std::slice::from_ref(key)).ok()?;
-        self.settings.keep(&found);
+        self.settings.save_loopback_values(&found);
         found.pop().map(Row::Sysctl)
     }
 
-    /// Waits until changes that the kernel tells of are complete. It reports first that an address goes, and then changes the routes
-    /// with that source (net/ipv6/addrconf.c, `ipv6_del_addr`; net/ipv4/devinet.c, `__inet_del_ifa`); routes can be read meanwhile.
-    /// A request to change a link waits for its turn behind that, also one that changes nothing.
+    /// Waits until the kernel has completed the changes that it has already sent notifications for.
+    ///
+    /// The kernel reports the removal of an address first, and only then updates the routes that use it as their source
+    /// (net/ipv6/addrconf.c, `ipv6_del_addr`; net/ipv4/devinet.c, `__inet_del_ifa`). A route dump can run in between. A
+    /// request to change a link, even one that changes nothing, blocks until that update is done.
     fn wait_for_changes(&mut self) {
-        let nothing = RouteNetlinkMessage::SetLink(link_by_index(LOOPBACK));
-        // If it is refused, it has waited all the same.
-        self.requests.request(vec![Request::new(nothing, 0)]);
+        let no_op = RouteNetlinkMessage::SetLink(link_by_index(LOOPBACK));
+        // Ignore the result: a rejected request has waited too.
+        self.requests.request(vec![Request::new(no_op, 0)]);
     }
 
-    /// Reads our routes of both families, and those of others that have to go. The links must have been read before, and
-    /// notices be heard.
+    /// Reads Tartan's IPv4 and IPv6 routes, and the foreign routes on Tartan's links that must be removed. The links
+    /// must have been read first, and the caller must be processing notifications.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the routes cannot be read.
     pub fn read_routes(&mut self) -> Result<Vec<Row>, KernelError> {
         self.wait_for_changes();
         self.route_dependencies.clear();
@@ -298,8 +305,8 @@ impl Kernel {
             let dump = tables::dump_routes(&mut self.requests, family, ours)?;
             for message in dump.messages() {
                 let is_ours = message.byte(5) == PROTOCOL;
-                // struct rtmsg has the protocol at 5. What is no route by a link of ours is not parsed.
-                if !is_ours && !leaves_by_ours(&message, &self.links) {
+                // Byte 5 of struct rtmsg is the protocol. Skip foreign routes on foreign links without parsing them.
+                if !is_ours && !uses_owned_link(&message, &self.links) {
                     continue;
                 }
                 let Ok(RouteNetlinkMessage::NewRoute(route)) = message.parse() else { continue };
@@ -311,36 +318,37 @@ impl Kernel {
             }
         }
         rows.iter().for_each(|route| self.route_dependencies.add(route));
-        let is_alone = |route: &&Route| !self.route_dependencies.has((route.dst, route.metric));
-        rows.extend(self.foreign_routes.iter().filter(is_alone).cloned());
+        let is_unshadowed = |route: &&Route| !self.route_dependencies.has((route.dst, route.metric));
+        rows.extend(self.foreign_routes.iter().filter(is_unshadowed).cloned());
         Ok(rows.into_iter().map(Row::Route).collect())
     }
 
-    /// Reads our nftables.
+    /// Reads Tartan's nftables ruleset, excluding the policy table.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the ruleset cannot be read.
     pub fn read_ruleset(&mut self) -> Result<Vec<Row>, KernelError> {
         let Some(filter) = &mut self.filter else { return Ok(Vec::new()) };
-        // What was heard of the other table is not read by this.
-        self.pending.policy_stale |= filter.hear().policy_stale;
+        // Draining also consumes notifications for the policy table, which is not read here, so keep its stale flag.
+        self.pending.policy_stale |= filter.drain_notifications().policy_stale;
         filter.ruleset.read()
     }
 
-    /// Reads our table of policies.
+    /// Reads the nftables table that enforces network policies.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the table cannot be read.
     pub fn read_policy(&mut self) -> Result<Vec<Row>, KernelError> {
         let Some(filter) = &mut self.filter else { return Ok(Vec::new()) };
-        let heard = filter.hear();
-        self.pending.rows.extend(heard.rows);
-        self.pending.ruleset_stale |= heard.stale;
+        let changes = filter.drain_notifications();
+        self.pending.rows.extend(changes.rows);
+        self.pending.ruleset_stale |= changes.stale;
         self.pending.policy_stale = false;
         Ok(filter.policy.read()?.into_iter().map(Row::Policy).collect())
     }
 
-    /// Writes our nftables as ordinary tables, as on a kernel before 6.9: others can change them, and are told of.
+    /// Writes Tartan's nftables tables without the owner flag, as on kernels before 6.9. Other processes can then
+    /// change the tables, and their changes are reported as events.
     pub fn own_no_tables(&mut self) {
         if let Some(filter) = &mut self.filter {
             filter.ruleset.own_no_tables();
@@ -348,45 +356,49 @@ impl Kernel {
         }
     }
 
-    /// What the guards refused since their counters were made; a counter goes a day after its last packet.
+    /// Returns the counters of packets dropped by the guards (anti-spoofing filters). A counter expires one day after
+    /// its last packet.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the counters cannot be read.
     pub fn denied(&mut self) -> Result<Vec<Denied>, KernelError> {
         let mut denied = self.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.ruleset.denied())?;
         denied.extend(self.programs.as_ref().map_or(Ok(Vec::new()), Programs::denied)?);
         Ok(denied)
     }
 
-    /// Has the kernel track TCP connections that began before it tracked any; returns how many more those are.
+    /// Adds conntrack entries for TCP connections that were established before connection tracking was enabled. Returns
+    /// the number of entries added.
     ///
     /// # Errors
-    /// When it takes none.
+    /// Fails if the kernel rejects an entry.
     pub fn track(&mut self, connections: &[TcpConnection]) -> Result<usize, KernelError> {
         self.filter.as_mut().map_or(Ok(0), |filter| filter.policy.track(connections))
     }
 
-    /// The connections that both ends use: TCP that is open at one side at least, and UDP that was answered.
+    /// Returns the active connections in conntrack: TCP connections that are open in at least one direction, and UDP
+    /// flows that have seen a reply.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if conntrack cannot be read.
     pub fn connections(&mut self) -> Result<Vec<Connection>, KernelError> {
         self.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.policy.connections())
     }
 
-    /// How many packets policies refused in each direction since their table was made, and how many that are a part of no
-    /// connection.
+    /// Returns the number of packets that policies have denied in each direction since the policy table was created.
+    /// The entry without a direction counts packets that belong to no connection.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the counters cannot be read.
     pub fn denied_by_policies(&mut self) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
         self.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.policy.denied())
     }
 
-    /// The chains of others that forwarded packets pass. They are read anew only if they may have changed.
+    /// Returns other programs' nftables chains that forwarded packets traverse. The result is cached until the chains
+    /// may have changed.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the chains cannot be read.
     pub fn foreign_chains(&mut self) -> Result<&[ForeignChain], KernelError> {
         self.receive_events();
         let Some(filter) = &mut self.filter else { return Ok(&[]) };
@@ -396,98 +408,101 @@ impl Kernel {
         Ok(filter.foreign.as_deref().unwrap_or_default())
     }
 
-    /// The kernel has notices for forwarding; other settings are watched by their files.
-    fn listen_to(&mut self, key: &SysctlKey) {
+    /// Reports future changes of a sysctl as events. The kernel sends netconf notifications for forwarding and
+    /// `rp_filter`, but not for `accept_ra`, whose file is watched with inotify instead.
+    fn subscribe_to_sysctl(&mut self, key: &SysctlKey) {
         if let SysctlKey::AcceptRa(_) = key {
             self.watch.add(self.netns.as_ref().map(AsFd::as_fd), self.settings.folder(), key);
         }
-        self.told.insert(key.clone());
+        self.subscribed_sysctls.insert(key.clone());
     }
 
-    /// Descriptors of which one is readable when the kernel tells something; what [`Kernel::apply`] did can wait in
-    /// [`Kernel::poll_events`] without them.
+    /// Returns the file descriptors to poll for kernel notifications. After [`Kernel::apply`], events may be pending in
+    /// [`Kernel::poll_events`] even though no descriptor is readable.
     pub fn event_fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         let filter = self.filter.as_ref().map(|filter| filter.listener.as_fd());
         let xfrm = self.xfrm.as_ref().map(AsFd::as_fd);
         [Some(self.listener.as_fd()), filter, xfrm, self.watch.fd()].into_iter().flatten()
     }
 
-    /// What the kernel told since the last time; never waits. The kernel tells before it acknowledges, so what
-    /// [`Kernel::apply`] did is among it as soon as that returns.
+    /// Returns the events since the last call, without blocking. The kernel sends a notification before it acknowledges
+    /// a request, so the effects of [`Kernel::apply`] are included as soon as that call returns.
     pub fn poll_events(&mut self) -> KernelEvents {
         self.receive_events();
         std::mem::take(&mut self.pending)
     }
 
     pub(crate) fn receive_events(&mut self) {
-        let mut hearing = EventDecoder {
+        let mut decoder = EventDecoder {
             links: &mut self.links,
             route_dependencies: &mut self.route_dependencies,
             foreign_routes: &mut self.foreign_routes,
             can_reach_target: self.can_reach_target,
-            told: &mut self.told,
+            subscribed_sysctls: &mut self.subscribed_sysctls,
             notices: &mut self.pending,
-            other_files: Vec::new(),
+            replaced_sysctls: Vec::new(),
             classifiers: BTreeSet::new(),
         };
-        let whole = self.listener.drain(|message| hearing.decode(message));
-        let EventDecoder { other_files, classifiers, .. } = hearing;
-        self.guard_again(&classifiers);
-        self.pending.lost |= !whole;
+        let is_complete = self.listener.drain(|message| decoder.decode(message));
+        let EventDecoder { replaced_sysctls, classifiers, .. } = decoder;
+        self.restore_guards(&classifiers);
+        self.pending.lost |= !is_complete;
         if let Some(filter) = &mut self.filter {
-            let heard = filter.hear();
-            self.pending.rows.extend(heard.rows);
-            self.pending.ruleset_stale |= heard.stale;
-            self.pending.policy_stale |= heard.policy_stale;
+            let changes = filter.drain_notifications();
+            self.pending.rows.extend(changes.rows);
+            self.pending.ruleset_stale |= changes.stale;
+            self.pending.policy_stale |= changes.policy_stale;
         }
         if let Some(xfrm) = &mut self.xfrm {
-            xfrm.hear(&mut self.pending);
+            xfrm.receive_events(&mut self.pending);
         }
-        other_files.iter().for_each(|key| self.watch.forget(key));
-        for key in self.watch.drain().into_iter().chain(other_files) {
+        replaced_sysctls.iter().for_each(|key| self.watch.forget(key));
+        for key in self.watch.drain().into_iter().chain(replaced_sysctls) {
             let row = self.read_sysctl(&key);
             self.pending.rows.extend(row.map(Notice::Is));
         }
     }
 
-    /// Asks for things that the kernel tells of later than it acknowledges them, and takes the answers for notices.
-    pub(crate) fn hear_at_once(&mut self, requests: Vec<Request>) {
+    /// Sends queries and handles the replies as if they were notifications. This covers changes that the kernel reports
+    /// late or not at all.
+    pub(crate) fn query_as_events(&mut self, requests: Vec<Request>) {
         self.receive_events();
-        let mut hearing = EventDecoder {
+        let mut decoder = EventDecoder {
             links: &mut self.links,
             route_dependencies: &mut self.route_dependencies,
             foreign_routes: &mut self.foreign_routes,
             can_reach_target: self.can_reach_target,
-            told: &mut self.told,
+            subscribed_sysctls: &mut self.subscribed_sysctls,
             notices: &mut self.pending,
-            other_files: Vec::new(),
+            replaced_sysctls: Vec::new(),
             classifiers: BTreeSet::new(),
         };
-        self.requests.exchange(requests, |_, message| hearing.decode(message));
-        let classifiers = hearing.classifiers;
-        self.guard_again(&classifiers);
+        self.requests.exchange(requests, |_, message| decoder.decode(message));
+        let classifiers = decoder.classifiers;
+        self.restore_guards(&classifiers);
     }
 
-    /// Learns all links before any row of them is made, as a port may come before its bridge.
+    /// Reads all links into the link table. This must finish before any link is converted to a row, because the dump
+    /// may list a port before its bridge.
     fn read_links(&mut self) -> Result<Vec<LinkInfo>, KernelError> {
         let dump = self.requests.dump(&tables::links())?;
         let seen: Vec<LinkInfo> = dump.messages().filter_map(|message| LinkInfo::read(&message)).collect();
         self.links.clear();
         for link in &seen {
-            self.links.learn(link);
+            self.links.insert(link);
         }
         Ok(seen)
     }
 
     fn read_qdiscs(&mut self) -> Result<Vec<Row>, KernelError> {
         let dump = match self.requests.dump(&qdisc::all()) {
-            // A kernel without them (CONFIG_NET_SCHED) limits nothing.
+            // A kernel without CONFIG_NET_SCHED has no qdiscs.
             Err(KernelError::Refused { source, .. }) if source.errno == libc::EOPNOTSUPP => Dump::default(),
             other => other?,
         };
-        let told = dump.messages().filter_map(|message| qdisc::notice(&message, &self.links));
+        let notices = dump.messages().filter_map(|message| qdisc::notice(&message, &self.links));
         let row = |notice| if let Notice::Is(row) = notice { Some(row) } else { None };
-        Ok(told.filter_map(row).collect())
+        Ok(notices.filter_map(row).collect())
     }
 
     fn read_addresses(&mut self) -> Result<Vec<Row>, KernelError> {
@@ -514,7 +529,8 @@ impl Kernel {
         Ok(rows)
     }
 
-    /// The entries of a segment's bridge are told with its ports.
+    /// Reads the FDB entries of Tartan's VXLAN devices and of bridge ports that lead to other nodes. A bridge itself is
+    /// skipped, because its entries are dumped with its ports.
     fn read_fdb(&mut self, seen: &[LinkInfo]) -> Result<Vec<Row>, KernelError> {
         let ours = seen.iter().filter(|link| match link.kind {
             Some(LinkKind::Vxlan { .. }) => true,
@@ -533,7 +549,7 @@ impl Kernel {
     }
 }
 
-/// None where the kernel has no netfilter netlink.
+/// Opens the nftables sockets. Returns `None` if the kernel lacks netfilter netlink.
 fn open_filter() -> Result<Option<Filter>, KernelError> {
     match Filter::open() {
         Err(KernelError::Socket(error)) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => Ok(None),
@@ -541,7 +557,7 @@ fn open_filter() -> Result<Option<Filter>, KernelError> {
     }
 }
 
-/// What the library cannot read is nothing that we made.
+/// Parses the messages of a dump. Messages that the library cannot parse are skipped: Tartan creates no such objects.
 pub(crate) fn parsed(dump: &Dump) -> impl Iterator<Item = RouteNetlinkMessage> {
     dump.messages().filter_map(|message| message.parse().ok())
 }

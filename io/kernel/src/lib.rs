@@ -1,8 +1,11 @@
-//! The kernel driver: rtnetlink, nftables, sysctl files and network namespaces.
+//! Tartan's interface to the Linux kernel: rtnetlink, nftables, conntrack, IPsec, sysctls and network namespaces.
 //!
-//! It makes no choices. It takes [`tartan_dataplane::Step`]s, tells what the kernel has as [`tartan_dataplane::Row`]s, and knows
-//! ours from others by their [`Marks`]. It starts no program and needs no async runtime: all sockets block but those
-//! that the kernel tells by.
+//! This crate makes no decisions. It applies [`tartan_dataplane::Step`]s and reports the kernel's state as
+//! [`tartan_dataplane::Row`]s. A *row* is a kernel object, such as a link or a route, as a plain value; a *step*
+//! creates, changes or removes one row. [`Marks`] distinguishes the objects that Tartan owns from *foreign* ones. A
+//! *guard* is an anti-spoofing filter, implemented by nftables rules or BPF programs.
+//!
+//! The crate runs no external programs and needs no async runtime. Request sockets block; notification sockets do not.
 
 mod announce;
 mod apply;
@@ -58,50 +61,52 @@ pub use tartan_bpf::{BpfError, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;
 pub use usage::Used;
 
-/// Has all threads take memory from one arena, so that what one has freed another can use, and wait for each other where
-/// several allocate at once. To be called before there are several. With another C library than glibc nothing changes.
+/// Makes all threads allocate from a single malloc arena, so that one thread can reuse memory that another has freed.
+/// The cost is lock contention when threads allocate concurrently. Call this before starting any thread. It has no
+/// effect with C libraries other than glibc.
 pub fn use_one_arena() {
     sys::use_one_arena();
 }
 
-/// Gives memory that a burst has left free back to the kernel; takes some milliseconds.
+/// Returns free heap memory to the kernel, for example after a burst of allocations. Takes a few milliseconds.
 pub fn trim_heap() {
     sys::trim_memory();
 }
 
-/// Why the kernel could not be talked to or read. What it says to single steps is a [`tartan_dataplane::StepError`].
+/// A failure to communicate with the kernel or to read its state. The failure of a single step is a
+/// [`tartan_dataplane::StepError`] instead.
 #[derive(Debug, Error)]
 pub enum KernelError {
-    /// No netlink socket.
+    /// A socket could not be opened or configured.
     #[error("cannot open a netlink socket")]
     Socket(#[source] io::Error),
     /// Sending or receiving failed.
     #[error("cannot talk to the kernel by netlink")]
     Talk(#[source] io::Error),
-    /// The kernel said no.
+    /// The kernel rejected a request.
     #[error("the kernel refused to {action} {object}")]
     Refused {
-        /// What was asked.
+        /// The requested operation.
         action: &'static str,
-        /// Of what.
+        /// The object of the operation.
         object: String,
-        /// What it said.
+        /// The kernel's error.
         #[source]
         source: Refused,
     },
-    /// A dump was interrupted by changes each time.
+    /// Every attempt to dump a table was interrupted by concurrent changes.
     #[error("the kernel's tables change too fast to be read")]
     Restless,
-    /// The kernel's answer makes no sense.
+    /// The kernel's reply could not be parsed.
     #[error("the kernel's answer about a {what} cannot be read")]
     Garbled {
-        /// What it was about.
+        /// The kind of object that the reply describes.
         what: &'static str,
     },
-    /// A namespace cannot be had.
+    /// A network namespace could not be opened or entered.
     #[error(transparent)]
     Netns(#[from] NetnsError),
-    /// The guards' programs cannot be asked.
+    /// An operation on the anti-spoofing BPF programs failed.
     #[error(transparent)]
     Programs(#[from] BpfError),
 }

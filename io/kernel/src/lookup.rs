@@ -1,4 +1,4 @@
-//! Asks the kernel which route it would take.
+//! Route and routing rule lookups, like `ip route get`.
 
 use std::net::IpAddr;
 
@@ -11,32 +11,32 @@ use crate::kernel::Kernel;
 use crate::read::{oif, route_key};
 use crate::{KernelError, Request, message, routes};
 
-/// The route that packets to an address take.
+/// The route that the kernel selects for a destination address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteMatch {
-    /// The link; None if they are dropped or refused.
+    /// The outgoing link, or `None` if the route drops or rejects packets.
     pub link: Option<IfName>,
-    /// The route's destination.
+    /// The route's destination prefix.
     pub dst: Cidr,
-    /// The table that it stands in.
+    /// The routing table that contains the route.
     pub table: u32,
 }
 
 impl Kernel {
-    /// The route that the kernel would take to an address; None if there is none.
+    /// Returns the route that the kernel would use for an address, or `None` if there is no route.
     pub fn route_to(&mut self, address: IpAddr) -> Option<RouteMatch> {
-        // Of IPv6 routes the kernel always tells the table, and refuses to be asked (`inet6_rtm_valid_getroute_req`).
+        // For IPv6 the kernel always reports the table and rejects this flag (`inet6_rtm_valid_getroute_req`).
         let table = if address.is_ipv4() { RouteFlags::LookupTable } else { RouteFlags::empty() };
-        let route = self.look_up(address, RouteFlags::FibMatch | table)?;
+        let route = self.get_route(address, RouteFlags::FibMatch | table)?;
         let (dst, _) = route_key(&route)?;
         let link = oif(&route).and_then(|index| self.links.name(index).cloned());
         Some(RouteMatch { link, dst, table: routes::table(&route) })
     }
 
-    /// The priority of the first rule of policy routing that leads to a table.
+    /// Returns the priority of the first policy routing rule that looks up `table`.
     ///
     /// # Errors
-    /// When the rules cannot be read.
+    /// Fails if the rules cannot be read.
     pub fn rule_to(&mut self, family: Family, table: u32) -> Result<Option<u32>, KernelError> {
         let mut wanted = RuleMessage::default();
         wanted.header.family = message::family(family);
@@ -59,8 +59,9 @@ impl Kernel {
         Ok(rules.min())
     }
 
-    /// The kernel's answer to where packets to an address go; with [`RouteFlags::FibMatch`] the route as it stands in its table.
-    pub(crate) fn look_up(&mut self, address: IpAddr, flags: RouteFlags) -> Option<RouteMessage> {
+    /// Sends RTM_GETROUTE for an address. With [`RouteFlags::FibMatch`], the reply is the matching routing table entry
+    /// rather than the resolved route.
+    pub(crate) fn get_route(&mut self, address: IpAddr, flags: RouteFlags) -> Option<RouteMessage> {
         let mut wanted = RouteMessage::default();
         let host = Cidr::host(address);
         wanted.header.address_family = message::family(host.family());

@@ -1,41 +1,45 @@
-//! How our links are told from others.
+//! Ownership marks: the link names, aliases and protocol number that distinguish Tartan's kernel objects from all
+//! others.
 
 use nix::sys::utsname::uname;
 use tartan_model::IfName;
 
-/// The protocol number of our routes, neighbours and addresses on a node's loopback interface (`rtm_protocol`, `NDA_PROTOCOL`,
-/// `IFA_PROTO`).
+/// The protocol number that marks Tartan's routes, neighbor entries and addresses on a node's loopback interface
+/// (`rtm_protocol`, `NDA_PROTOCOL`, `IFA_PROTO`).
 pub const PROTOCOL: u8 = 116;
-/// The index of the loopback interface of each namespace (include/net/flow.h, `LOOPBACK_IFINDEX`).
+/// The index of the loopback interface in every namespace (include/net/flow.h, `LOOPBACK_IFINDEX`).
 pub(crate) const LOOPBACK: u32 = 1;
 
-/// What the alias of a link of ours begins with.
-const ALIAS: &str = "tartan";
-/// The whole of it, before the name of the pod or network: such a link is ours even when somebody gave it another name.
-const WHOLE: [&str; 2] = ["tartan pod ", "tartan network "];
+/// The prefix of the alias of every link that Tartan creates.
+const ALIAS_PREFIX: &str = "tartan";
+/// The full alias prefixes, which precede the pod or network name. A link with such an alias belongs to Tartan even
+/// after it has been renamed.
+const FULL_ALIAS_PREFIXES: [&str; 2] = ["tartan pod ", "tartan network "];
 
-/// Which links are ours. Routes, neighbours and addresses on a node's loopback interface bear [`PROTOCOL`]; other addresses
-/// and forwarding entries are ours when their link is.
+/// Determines which links belong to Tartan.
+///
+/// Routes, neighbor entries and a node's loopback addresses are marked with [`PROTOCOL`] instead. Other addresses and
+/// FDB entries belong to Tartan if their link does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Marks {
-    /// On a node: links that have one of our names *and* an alias that begins with `tartan`; under any other name those
-    /// whose alias tells what they were made for.
+    /// On a node, Tartan owns links that have one of its names *and* an alias starting with `tartan`. It also owns
+    /// links of any other name whose alias names a Tartan pod or network.
     Node,
-    /// In a pod: the one link of this name.
+    /// In a pod, Tartan owns only the link with this name.
     Pod(IfName),
 }
 
 impl Marks {
-    /// Whether a link of this name and alias is ours.
+    /// Returns true if a link with this name and alias belongs to Tartan.
     pub fn is_ours(&self, name: &IfName, alias: &str) -> bool {
         match self {
             Marks::Pod(ours) => ours == name,
-            Marks::Node if is_node_name(name.as_str()) => alias.starts_with(ALIAS),
-            Marks::Node => WHOLE.iter().any(|whole| alias.starts_with(whole)),
+            Marks::Node if is_node_name(name.as_str()) => alias.starts_with(ALIAS_PREFIX),
+            Marks::Node => FULL_ALIAS_PREFIXES.iter().any(|prefix| alias.starts_with(prefix)),
         }
     }
 
-    /// Whether a link of this name is ours, or about to be: a link has its name before its alias.
+    /// Returns true if Tartan uses this link name. Ignores the alias, which is set only after a link is created.
     pub(crate) fn is_our_name(&self, name: &IfName) -> bool {
         match self {
             Marks::Node => is_node_name(name.as_str()),
@@ -44,30 +48,31 @@ impl Marks {
     }
 }
 
-/// `tartan.VNI`, `tart6.VNI`, `tartanN`, `tartan-sl`, `tartan-l2`, or `tt` and 12 hexadecimal digits.
+/// Returns true for the link names that Tartan uses on a node: `tartan.VNI`, `tart6.VNI`, `tartanN`, `tartan-sl`,
+/// `tartan-l2`, or `tt` followed by 12 hexadecimal digits.
 fn is_node_name(name: &str) -> bool {
     let number = |rest: &str| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit());
     let numbered = |prefix: &&str| name.strip_prefix(*prefix).is_some_and(number);
     ["tartan.", "tart6.", "tartan"].iter().any(numbered)
         || [IfName::SLEEVE, IfName::SEGMENT].iter().any(|device| device.as_str() == name)
-        || is_of_pod(name)
+        || is_pod_link_name(name)
 }
 
-/// Whether a link of this name is the host's end of a pod's.
-pub(crate) fn is_of_pod(name: &str) -> bool {
+/// Returns true if this is the name of the host end of a pod's veth pair.
+pub(crate) fn is_pod_link_name(name: &str) -> bool {
     name.strip_prefix("tt")
         .is_some_and(|rest| rest.len() == 12 && rest.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')))
 }
 
-/// Whether this kernel keeps who made an address (`IFA_PROTO`): since Linux 5.18.
+/// Returns true if the kernel stores a protocol number with each address (`IFA_PROTO`, since Linux 5.18).
 pub fn keeps_marks_of_addresses() -> bool {
-    uname().is_ok_and(|system| is_since(&system.release().to_string_lossy(), (5, 18)))
+    uname().is_ok_and(|system| is_at_least(&system.release().to_string_lossy(), (5, 18)))
 }
 
-/// Whether a release such as `6.1.0-18-amd64` is this one or a later one.
-fn is_since(release: &str, first: (u32, u32)) -> bool {
+/// Returns true if a kernel release such as `6.1.0-18-amd64` is at least the given major and minor version.
+fn is_at_least(release: &str, minimum: (u32, u32)) -> bool {
     let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(str::parse);
-    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= first)
+    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= minimum)
 }
 
 #[cfg(test)]
@@ -75,8 +80,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_are_told_by_their_numbers() {
-        for (release, is) in [
+    fn kernel_releases_are_compared_numerically() {
+        for (release, expected) in [
             ("5.18.0\n", true),
             ("5.18", true),
             ("6.1.0-18-amd64", true),
@@ -86,7 +91,7 @@ mod tests {
             ("6", false),
             ("", false),
         ] {
-            assert_eq!(is_since(release, (5, 18)), is, "{release}");
+            assert_eq!(is_at_least(release, (5, 18)), expected, "{release}");
         }
     }
 
@@ -95,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_of_ours_has_name_and_alias() {
+    fn link_ownership_depends_on_name_and_alias() {
         let others = ["tartan0", "tartan-sl", "tartan-l2", "tt0123456789ab"];
         for name in ["tartan.1", "tartan.16777215", "tart6.7"].into_iter().chain(others) {
             assert!(is_ours(name, "tartan: a pod"), "{name}");

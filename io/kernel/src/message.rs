@@ -1,4 +1,4 @@
-//! The beginnings of netlink messages that several writers share.
+//! Constructors for the rtnetlink messages and attributes that several modules share.
 
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
@@ -13,7 +13,7 @@ use tartan_model::{Cidr, Family, IfName, InterfaceAddress};
 
 use crate::marks::PROTOCOL;
 
-/// The `gso_max_size` that links are made with (include/linux/netdevice.h, `GSO_LEGACY_MAX_SIZE`).
+/// The default `gso_max_size` of a new link (include/linux/netdevice.h, `GSO_LEGACY_MAX_SIZE`).
 pub(crate) const GSO_MAX_SIZE: u32 = 65_536;
 
 pub(crate) fn family(family: Family) -> AddressFamily {
@@ -23,33 +23,34 @@ pub(crate) fn family(family: Family) -> AddressFamily {
     }
 }
 
-/// A link that the kernel is to find by its name.
+/// Builds a link message that identifies the link by name.
 pub(crate) fn link_by_name(name: &IfName) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_string()));
     message
 }
 
-/// A link that the kernel is to find by its index.
+/// Builds a link message that identifies the link by index.
 pub(crate) fn link_by_index(index: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message
 }
 
-/// Asks for one link, without its counters.
+/// Builds a query for one link, without its statistics.
 pub(crate) fn lookup(name: &IfName) -> LinkMessage {
     let mut message = link_by_name(name);
     message.attributes.push(skip_statistics());
     message
 }
 
-/// Counters are half of what the kernel tells of a link, and nobody here reads them.
+/// Returns the attribute that omits statistics from link replies. They make up half of each reply and are not needed.
 pub(crate) fn skip_statistics() -> LinkAttribute {
     LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])
 }
 
-/// What a port of a bridge has if it leads to other nodes, or has not; see [`tartan_dataplane::Link::in_segment`].
+/// Returns the bridge port options for a tunnel to other nodes or, if `is_tunnel` is false, for an ordinary port. See
+/// [`tartan_dataplane::Link::in_segment`].
 pub(crate) fn tunnel_port(is_tunnel: bool) -> [InfoBridgePort; 4] {
     let router = match is_tunnel {
         true => BridgeMulticastRouterType::Permanent,
@@ -63,10 +64,11 @@ pub(crate) fn tunnel_port(is_tunnel: bool) -> [InfoBridgePort; 4] {
     ]
 }
 
-/// The mark of our addresses on the loopback interface.
-pub(crate) const OURS: AddressAttribute = AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL));
+/// The attribute that marks an address on the loopback interface as Tartan's.
+pub(crate) const OWNER_PROTOCOL: AddressAttribute =
+    AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL));
 
-/// An address on a link. The scope counts for IPv4 only.
+/// Builds an address message. `scope` applies only to IPv4.
 pub(crate) fn address(link: u32, address: InterfaceAddress, scope: Scope) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address.family());
@@ -87,7 +89,7 @@ pub(crate) fn address(link: u32, address: InterfaceAddress, scope: Scope) -> Add
     message
 }
 
-/// A route of the main table to a destination.
+/// Builds a message for a route to `dst` in the main table.
 pub(crate) fn route(dst: &Cidr) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family(dst.family());

@@ -1,4 +1,4 @@
-//! Network namespaces: made, found and entered, in the way of `ip netns`.
+//! Creates, finds and enters network namespaces, compatibly with `ip netns`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -16,53 +16,44 @@ use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 use nix::unistd::Pid;
 use thiserror::Error;
 
-/// Where named namespaces are bind-mounted (ip-netns(8)).
+/// The directory in which named namespaces are bind-mounted (ip-netns(8)).
 pub const DIRECTORY: &str = "/run/netns";
 
-/// What tells a namespace from all others: device and inode number of its file (namespaces(7)).
+/// Uniquely identifies a namespace by the device and inode number of its file (namespaces(7)).
 pub type NetnsId = (u64, u64);
 
-/// Why a network namespace cannot be had.
+/// A failure to create, open or enter a network namespace.
 #[derive(Debug, Error)]
 pub enum NetnsError {
-    /// The file is there, and is something else.
+    /// The file exists but is not a network namespace.
     #[error("{} is not a network namespace", path.display())]
-    NotANamespace {
-        /// The file.
-        path: PathBuf,
-    },
-    /// Not a name for a file in `/run/netns`.
+    NotANamespace { path: PathBuf },
+    /// The name is not a valid file name in `/run/netns`.
     #[error("{name:?} is not a name for a network namespace: use at most 255 bytes without '/'")]
-    Name {
-        /// The refused name.
-        name: String,
-    },
+    Name { name: String },
     /// A file operation failed.
     #[error("cannot {action} {}", path.display())]
     File {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file.
         path: PathBuf,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// The namespace cannot be made, looked at or entered.
+    /// The namespace could not be created, inspected or entered.
     #[error("cannot {action} the network namespace")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// Why not.
         #[source]
         source: io::Error,
     },
 }
 
-/// Makes a namespace and gives it a name, as `ip netns add` does; its loopback link is down.
+/// Creates a named namespace, like `ip netns add`. Its loopback interface is down.
 ///
 /// # Errors
-/// When the name is taken or not a file name, or without CAP_SYS_ADMIN.
+/// Fails if the name is taken or is not a valid file name, or without `CAP_SYS_ADMIN`.
 pub fn create(name: &str) -> Result<OwnedFd, NetnsError> {
     let path = path_of(name)?;
     share_directory()?;
@@ -72,50 +63,52 @@ pub fn create(name: &str) -> Result<OwnedFd, NetnsError> {
         .create_new(true)
         .mode(0o444)
         .open(&path)
-        .map_err(file("create", &path))?;
-    match on_a_thread(|| make_at(&path)) {
+        .map_err(file_error("create", &path))?;
+    match run_on_new_thread(|| unshare_and_bind(&path)) {
         Ok(Ok(())) => open(&path),
         Ok(Err(error)) | Err(error) => {
-            // The empty file must not stay behind as a name without a namespace; the first error is the one to tell.
+            // Do not leave an empty file that looks like a namespace. Report the original error even if this cleanup
+            // fails.
             fs::remove_file(&path).ok();
             Err(error)
         }
     }
 }
 
-/// Takes the name of a namespace away, as `ip netns delete` does; false if there was none. The namespace itself goes
-/// with its last process and descriptor.
+/// Removes a namespace's name, like `ip netns delete`. Returns false if the name did not exist. The namespace itself
+/// lives on until its last process exits and its last descriptor is closed.
 ///
 /// # Errors
-/// When the name is not a file name, or the mount cannot be released.
+/// Fails if the name is not a valid file name, or if the file cannot be unmounted or removed.
 pub fn remove(name: &str) -> Result<bool, NetnsError> {
     let path = path_of(name)?;
     match umount2(&path, MntFlags::MNT_DETACH) {
-        // EINVAL: a plain file, left by somebody who was stopped half way.
+        // EINVAL: the file is not a mount point, because the process that created or removed it was interrupted.
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
-        Err(errno) => return Err(file("unmount", &path)(errno.into())),
+        Err(errno) => return Err(file_error("unmount", &path)(errno.into())),
     }
     match fs::remove_file(&path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(file("remove", &path)(error)),
+        Err(error) => Err(file_error("remove", &path)(error)),
     }
 }
 
-/// Opens a namespace by the path of its file, as in `/run/netns/NAME` or `/proc/PID/ns/net`.
+/// Opens a namespace by path, such as `/run/netns/NAME` or `/proc/PID/ns/net`.
 ///
 /// # Errors
-/// [`NetnsError::NotANamespace`] when the file is something else; [`NetnsError::File`] when it cannot be opened.
+/// Returns [`NetnsError::NotANamespace`] for any other kind of file, and [`NetnsError::File`] if the file cannot be
+/// opened.
 pub fn open(path: &Path) -> Result<OwnedFd, NetnsError> {
-    // A FIFO in its place must not block us.
+    // O_NONBLOCK prevents blocking if the path is a FIFO.
     let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
-    let netns = OwnedFd::from(opened.map_err(file("open", path))?);
+    let netns = OwnedFd::from(opened.map_err(file_error("open", path))?);
     let not_a_namespace = || NetnsError::NotANamespace { path: path.into() };
-    let stat = fstatfs(&netns).map_err(|errno| file("look at", path)(errno.into()))?;
+    let stat = fstatfs(&netns).map_err(|errno| file_error("look at", path)(errno.into()))?;
     if stat.filesystem_type() != NSFS_MAGIC {
         return Err(not_a_namespace());
     }
-    // Another kind of namespace is refused with EINVAL (setns(2)).
+    // setns(2) fails with EINVAL for other types of namespace.
     match run_in(netns.as_fd(), || ()) {
         Ok(()) => Ok(netns),
         Err(NetnsError::System { source, .. }) if source.raw_os_error() == Some(libc::EINVAL) => {
@@ -125,24 +118,24 @@ pub fn open(path: &Path) -> Result<OwnedFd, NetnsError> {
     }
 }
 
-/// The namespace of the calling thread.
+/// Opens the calling thread's network namespace.
 ///
 /// # Errors
-/// When /proc is not mounted.
+/// Fails if /proc is not mounted.
 pub fn current() -> Result<OwnedFd, NetnsError> {
     let path = Path::new("/proc/thread-self/ns/net");
-    Ok(File::open(path).map_err(file("open", path))?.into())
+    Ok(File::open(path).map_err(file_error("open", path))?.into())
 }
 
-/// The names in `/run/netns`, sorted.
+/// Returns the sorted names in `/run/netns`.
 ///
 /// # Errors
-/// When the folder cannot be read; a missing one is empty.
+/// Fails if the directory cannot be read. A missing directory counts as empty.
 pub fn list() -> Result<Vec<String>, NetnsError> {
     let entries = match fs::read_dir(DIRECTORY) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(file("read", Path::new(DIRECTORY))(error)),
+        Err(error) => return Err(file_error("read", Path::new(DIRECTORY))(error)),
     };
     let mut names: Vec<String> =
         entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
@@ -150,32 +143,32 @@ pub fn list() -> Result<Vec<String>, NetnsError> {
     Ok(names)
 }
 
-/// Runs a function on a thread of its own inside a namespace, and waits for it. A panic in it goes on in the caller.
+/// Runs a function on a new thread inside a namespace and waits for the result. A panic propagates to the caller.
 ///
 /// # Errors
-/// When the namespace cannot be entered; the function was not run then.
+/// Fails, without running the function, if the namespace cannot be entered.
 pub fn run_in<T: Send>(netns: BorrowedFd<'_>, run: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
-    on_a_thread(|| enter(netns).map(|()| run()))?
+    run_on_new_thread(|| enter(netns).map(|()| run()))?
 }
 
-/// Moves the calling thread into a namespace, for good.
+/// Moves the calling thread into a namespace permanently.
 ///
 /// # Errors
-/// When it is no network namespace, or without CAP_SYS_ADMIN.
+/// Fails if the descriptor is not a network namespace, or without `CAP_SYS_ADMIN`.
 pub fn enter(netns: BorrowedFd<'_>) -> Result<(), NetnsError> {
-    setns(netns, CloneFlags::CLONE_NEWNET).map_err(system("enter"))
+    setns(netns, CloneFlags::CLONE_NEWNET).map_err(system_error("enter"))
 }
 
-/// The identity of a namespace.
+/// Returns the unique ID of a namespace.
 ///
 /// # Errors
-/// When the descriptor cannot be asked.
+/// Fails if fstat(2) fails on the descriptor.
 pub fn id(netns: BorrowedFd<'_>) -> Result<NetnsId, NetnsError> {
-    fstat(netns).map(|stat| (stat.st_dev, stat.st_ino)).map_err(system("look at"))
+    fstat(netns).map(|stat| (stat.st_dev, stat.st_ino)).map_err(system_error("look at"))
 }
 
-/// All processes whose main thread is in one of these namespaces. Those that end meanwhile, or that we may not look at,
-/// are left out.
+/// Returns the processes whose main thread is in one of these namespaces. Processes that exit during the scan or cannot
+/// be inspected are skipped.
 pub fn processes_in(ids: &[NetnsId]) -> Vec<Pid> {
     let wanted: BTreeSet<NetnsId> = ids.iter().copied().collect();
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
@@ -183,30 +176,31 @@ pub fn processes_in(ids: &[NetnsId]) -> Vec<Pid> {
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|pid: &i32| {
             fs::metadata(format!("/proc/{pid}/ns/net"))
-                .is_ok_and(|file| wanted.contains(&(file.dev(), file.ino())))
+                .is_ok_and(|stat| wanted.contains(&(stat.dev(), stat.ino())))
         })
         .map(Pid::from_raw)
         .collect()
 }
 
 fn path_of(name: &str) -> Result<PathBuf, NetnsError> {
-    let fits = (1..=255).contains(&name.len()) && !name.contains(['/', '\0']) && name != "." && name != "..";
-    if fits {
+    let is_valid =
+        (1..=255).contains(&name.len()) && !name.contains(['/', '\0']) && name != "." && name != "..";
+    if is_valid {
         Ok(Path::new(DIRECTORY).join(name))
     } else {
         Err(NetnsError::Name { name: name.chars().take(255).collect() })
     }
 }
 
-/// Makes `/run/netns` a mount point that passes mounts on to other mount namespaces, so that a name that is removed
-/// here is not kept busy there (iproute2, `ip/ipnetns.c`).
+/// Makes `/run/netns` a shared mount point, so that mounts and unmounts propagate to other mount namespaces. Otherwise
+/// a name that is removed here would stay busy there (iproute2, `ip/ipnetns.c`).
 fn share_directory() -> Result<(), NetnsError> {
     let path = Path::new(DIRECTORY);
-    DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(file("create", path))?;
-    // Two that make it one at the same time would hide each other's names.
-    let opened = File::open(path).map_err(file("open", path))?;
+    DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(file_error("create", path))?;
+    // Take a lock: two processes that bind-mount the directory concurrently would hide each other's namespaces.
+    let opened = File::open(path).map_err(file_error("open", path))?;
     let locked = Flock::lock(opened, FlockArg::LockExclusive);
-    let _held = locked.map_err(|(_, errno)| file("lock", path)(errno.into()))?;
+    let _lock = locked.map_err(|(_, errno)| file_error("lock", path)(errno.into()))?;
     let share =
         || mount(None::<&str>, path, None::<&str>, MsFlags::MS_SHARED | MsFlags::MS_REC, None::<&str>);
     let shared = match share() {
@@ -216,16 +210,16 @@ fn share_directory() -> Result<(), NetnsError> {
         }
         other => other,
     };
-    shared.map_err(|errno| file("share", path)(errno.into()))
+    shared.map_err(|errno| file_error("share", path)(errno.into()))
 }
 
-fn make_at(path: &Path) -> Result<(), NetnsError> {
-    unshare(CloneFlags::CLONE_NEWNET).map_err(system("make"))?;
+fn unshare_and_bind(path: &Path) -> Result<(), NetnsError> {
+    unshare(CloneFlags::CLONE_NEWNET).map_err(system_error("make"))?;
     mount(Some("/proc/thread-self/ns/net"), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-        .map_err(|errno| file("mount the namespace at", path)(errno.into()))
+        .map_err(|errno| file_error("mount the namespace at", path)(errno.into()))
 }
 
-fn on_a_thread<T: Send>(run: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
+fn run_on_new_thread<T: Send>(run: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()
             .name("netns".into())
@@ -235,10 +229,10 @@ fn on_a_thread<T: Send>(run: impl FnOnce() -> T + Send) -> Result<T, NetnsError>
     })
 }
 
-fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NetnsError {
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NetnsError {
     move |source| NetnsError::File { action, path: path.into(), source }
 }
 
-fn system(action: &'static str) -> impl FnOnce(Errno) -> NetnsError {
+fn system_error(action: &'static str) -> impl FnOnce(Errno) -> NetnsError {
     move |errno| NetnsError::System { action, source: errno.into() }
 }

@@ -1,4 +1,4 @@
-//! Frames of one interface as they are, for those who try what Tartan lets through (packet(7)).
+//! Sends and captures raw Ethernet frames (packet(7)). Tests use this to check which packets Tartan lets through.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -12,22 +12,22 @@ use tartan_model::IfName;
 
 use crate::{KernelError, Rtnl, netns, sys};
 
-/// The longest frame: a jumbo one.
-const FRAME: usize = 9216;
+/// Maximum frame length, large enough for a jumbo frame.
+const MAX_FRAME_LEN: usize = 9216;
 
-/// A socket for all frames of one interface.
+/// A packet socket that sees all frames on one interface.
 #[derive(Debug)]
 pub struct PacketSocket(OwnedFd);
 
 impl PacketSocket {
-    /// Opens a socket on an interface of another network namespace.
+    /// Opens a socket on an interface in another network namespace.
     ///
     /// # Errors
-    /// When there is no such interface, or without CAP_NET_RAW.
+    /// Fails if the interface does not exist, or without `CAP_NET_RAW`.
     pub fn open_in(netns: BorrowedFd<'_>, interface: &IfName) -> Result<PacketSocket, KernelError> {
         let index = Rtnl::open_in(netns)?.index(interface)?;
         let opened = netns::run_in(netns, || {
-            // Of protocol 0, so that nothing comes in before it is bound.
+            // With protocol 0, the socket receives nothing until it is bound to the interface.
             let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
             sys::bind_packet(socket.as_fd(), index)?;
             Ok(PacketSocket(socket))
@@ -35,23 +35,23 @@ impl PacketSocket {
         opened.map_err(KernelError::Socket)
     }
 
-    /// Sends a frame, its Ethernet header included.
+    /// Sends a frame, which must include the Ethernet header.
     ///
     /// # Errors
-    /// When the interface does not take it.
+    /// Fails if the interface rejects the frame.
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
         send(self.0.as_raw_fd(), frame, MsgFlags::empty()).map(drop).map_err(Into::into)
     }
 
-    /// The next frame that comes in or goes out; None if none does within `patience`.
+    /// Returns the next incoming or outgoing frame, or `None` if there is none within `timeout`.
     ///
     /// # Errors
-    /// When the interface is gone.
-    pub fn receive(&self, patience: Duration) -> io::Result<Option<Vec<u8>>> {
-        let patience = patience.max(Duration::from_micros(1));
-        let timeout = TimeVal::new(patience.as_secs() as i64, patience.subsec_micros().into());
-        setsockopt(&self.0, sockopt::ReceiveTimeout, &timeout)?;
-        let mut frame = vec![0; FRAME];
+    /// Fails if the interface no longer exists.
+    pub fn receive(&self, timeout: Duration) -> io::Result<Option<Vec<u8>>> {
+        let timeout = timeout.max(Duration::from_micros(1));
+        let timeval = TimeVal::new(timeout.as_secs() as i64, timeout.subsec_micros().into());
+        setsockopt(&self.0, sockopt::ReceiveTimeout, &timeval)?;
+        let mut frame = vec![0; MAX_FRAME_LEN];
         match recv(self.0.as_raw_fd(), &mut frame, MsgFlags::empty()) {
             Ok(length) => {
                 frame.truncate(length);

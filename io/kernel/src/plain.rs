@@ -1,4 +1,4 @@
-//! Plain links, addresses and routes without our mark, for those who build networks to try Tartan on.
+//! Creates ordinary links, addresses and routes without Tartan's ownership marks, for building test networks.
 
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -16,10 +16,10 @@ use crate::{KernelError, Request, Rtnl};
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
 impl Rtnl {
-    /// Makes a veth pair, one end here and one in another namespace; both are down.
+    /// Creates a veth pair with one end in this namespace and the peer in another. Both ends are down.
     ///
     /// # Errors
-    /// When one of the names is taken.
+    /// Fails if either name is taken.
     pub fn add_veth(
         &mut self,
         name: &IfName,
@@ -36,24 +36,24 @@ impl Rtnl {
             LinkInfo::Kind(InfoKind::Veth),
             LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
         ]));
-        self.one("add veth", name, Request::new(RouteNetlinkMessage::NewLink(link), CREATE))
+        self.request_one("add veth", name, Request::new(RouteNetlinkMessage::NewLink(link), CREATE))
     }
 
-    /// Makes a bridge, which is down.
+    /// Creates a bridge in the down state.
     ///
     /// # Errors
-    /// When the name is taken.
+    /// Fails if the name is taken.
     pub fn add_bridge(&mut self, name: &IfName, mtu: Mtu) -> Result<(), KernelError> {
         let mut link = link_by_name(name);
         link.attributes.push(LinkAttribute::Mtu(mtu.into()));
         link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]));
-        self.one("add bridge", name, Request::new(RouteNetlinkMessage::NewLink(link), CREATE))
+        self.request_one("add bridge", name, Request::new(RouteNetlinkMessage::NewLink(link), CREATE))
     }
 
     /// Sets a link up.
     ///
     /// # Errors
-    /// When there is no such link.
+    /// Fails if the link does not exist.
     pub fn set_up(&mut self, name: &IfName) -> Result<(), KernelError> {
         self.set_flags(name, LinkFlags::Up)
     }
@@ -61,15 +61,15 @@ impl Rtnl {
     /// Sets a link down.
     ///
     /// # Errors
-    /// When there is no such link.
+    /// Fails if the link does not exist.
     pub fn set_down(&mut self, name: &IfName) -> Result<(), KernelError> {
         self.set_flags(name, LinkFlags::empty())
     }
 
-    /// Makes a link a port of a bridge.
+    /// Attaches a link to a bridge.
     ///
     /// # Errors
-    /// When one of them is not there, or the second is no bridge.
+    /// Fails if either link does not exist, or if `bridge` is not a bridge.
     pub fn set_master(&mut self, name: &IfName, bridge: &IfName) -> Result<(), KernelError> {
         let master = self.index(bridge)?;
         self.set(name, LinkAttribute::Controller(master))
@@ -78,59 +78,59 @@ impl Rtnl {
     /// Sets a link's MTU.
     ///
     /// # Errors
-    /// When there is no such link, or it cannot have that MTU.
+    /// Fails if the link does not exist or does not support the MTU.
     pub fn set_mtu(&mut self, name: &IfName, mtu: Mtu) -> Result<(), KernelError> {
         self.set(name, LinkAttribute::Mtu(mtu.into()))
     }
 
-    /// Sets a link's MAC address. A bridge that was never given one takes the lowest of its ports', hence another as they
-    /// come and go (net/bridge/br_stp_if.c, `br_stp_recalculate_bridge_id`).
+    /// Sets a link's MAC address. A bridge without an explicit MAC address uses the lowest address among its ports, so
+    /// its address changes as ports are added and removed (net/bridge/br_stp_if.c, `br_stp_recalculate_bridge_id`).
     ///
     /// # Errors
-    /// When there is no such link, or it cannot have that address.
+    /// Fails if the link does not exist or rejects the address.
     pub fn set_mac(&mut self, name: &IfName, mac: Mac) -> Result<(), KernelError> {
         self.set(name, LinkAttribute::Address(mac.bytes().to_vec()))
     }
 
-    /// Sets a link's alias, a text for people.
+    /// Sets a link's alias, which is a free-form description.
     ///
     /// # Errors
-    /// When there is no such link.
+    /// Fails if the link does not exist.
     pub fn set_alias(&mut self, name: &IfName, alias: &str) -> Result<(), KernelError> {
         self.set(name, LinkAttribute::IfAlias(alias.into()))
     }
 
-    /// Sets how many segments a link takes as one packet at most. With 1 the kernel cuts every packet before the link
-    /// sees it, in tunnels too (`gso_features_check`, net/core/dev.c).
+    /// Sets a link's `gso_max_segs`, the maximum number of segments in one GSO packet. With 1, the kernel segments
+    /// every packet, including tunneled ones, before passing it to the link (`gso_features_check`, net/core/dev.c).
     ///
     /// # Errors
-    /// When there is no such link, or the number is over 65535.
+    /// Fails if the link does not exist, or if `segments` exceeds 65535.
     pub fn set_max_segments(&mut self, name: &IfName, segments: u32) -> Result<(), KernelError> {
         self.set(name, LinkAttribute::GsoMaxSegs(segments))
     }
 
-    /// Puts an address on a link, without duplicate address detection.
+    /// Adds an address to a link, without duplicate address detection.
     ///
     /// # Errors
-    /// When there is no such link.
+    /// Fails if the link does not exist.
     pub fn add_address(&mut self, name: &IfName, address: InterfaceAddress) -> Result<(), KernelError> {
         let message = message::address(self.index(name)?, address, Scope::Global);
         let request = Request::new(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE);
-        self.one("add address", &address, request)
+        self.request_one("add address", &address, request)
     }
 
-    /// Adds a route by a next hop; without a destination, the default route of the next hop's family.
+    /// Adds a route via a gateway. If `dst` is `None`, adds the default route of the gateway's address family.
     ///
     /// # Errors
-    /// When the next hop is on no network of ours, or there is such a route.
+    /// Fails if the gateway is not on a connected network, or if the route already exists.
     pub fn add_route(&mut self, dst: Option<Cidr>, via: IpAddr) -> Result<(), KernelError> {
         self.add_route_behind(dst, via, 0)
     }
 
-    /// The same with a metric: of several routes the one with the lowest is taken.
+    /// Adds a route via a gateway, with a metric. Among routes to the same destination, the lowest metric wins.
     ///
     /// # Errors
-    /// As [`Rtnl::add_route`].
+    /// Fails like [`Rtnl::add_route`].
     pub fn add_route_behind(
         &mut self,
         dst: Option<Cidr>,
@@ -146,34 +146,35 @@ impl Rtnl {
         route.header.scope = RouteScope::Universe;
         route.header.kind = RouteType::Unicast;
         route.attributes.push(RouteAttribute::Gateway(via.into()));
-        self.one("add route", &dst, Request::new(RouteNetlinkMessage::NewRoute(route), CREATE))
+        self.request_one("add route", &dst, Request::new(RouteNetlinkMessage::NewRoute(route), CREATE))
     }
 
-    /// Deletes a link; false if there was none.
+    /// Deletes a link. Returns false if it did not exist.
     ///
     /// # Errors
-    /// When the link is of a kind that cannot be deleted.
+    /// Fails if this type of link cannot be deleted.
     pub fn delete_link(&mut self, name: &IfName) -> Result<bool, KernelError> {
         let request = Request::new(RouteNetlinkMessage::DelLink(link_by_name(name)), 0);
-        match self.one("delete link", name, request) {
+        match self.request_one("delete link", name, request) {
             Ok(()) => Ok(true),
             Err(KernelError::Refused { source, .. }) if source.errno == libc::ENODEV => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Has the kernel take note of a link's carrier at once. It does so by itself too, but for most links only once a
-    /// second for all together (net/core/link_watch.c); until then a link that came up before its other end drops
-    /// everything, and a bridge does not forward to it. Asking for one link does it on the spot (`rtnl_getlink`, since
-    /// Linux 6.8). A link that is not there needs nothing.
+    /// Makes the kernel process a link's pending carrier change immediately. Does nothing if the link does not exist.
+    ///
+    /// For most links, the kernel processes carrier changes in one batch per second (net/core/link_watch.c). Until
+    /// then, a link that came up before its peer drops all packets, and a bridge does not forward to it. Querying the
+    /// link forces the update (`rtnl_getlink`, since Linux 6.8).
     pub fn sync_carrier(&mut self, name: &IfName) {
         let _ = self.index(name);
     }
 
-    /// The index of a link.
+    /// Returns the index of a link.
     ///
     /// # Errors
-    /// When there is no such link.
+    /// Fails if the link does not exist.
     pub fn index(&mut self, name: &IfName) -> Result<u32, KernelError> {
         let mut index = None;
         let request = Request::new(RouteNetlinkMessage::GetLink(message::lookup(name)), 0);
@@ -190,16 +191,16 @@ impl Rtnl {
         let mut link = link_by_name(name);
         link.header.flags = flags;
         link.header.change_mask = LinkFlags::Up;
-        self.one("set link", name, Request::new(RouteNetlinkMessage::SetLink(link), 0))
+        self.request_one("set link", name, Request::new(RouteNetlinkMessage::SetLink(link), 0))
     }
 
     fn set(&mut self, name: &IfName, attribute: LinkAttribute) -> Result<(), KernelError> {
         let mut link = link_by_name(name);
         link.attributes.push(attribute);
-        self.one("set link", name, Request::new(RouteNetlinkMessage::SetLink(link), 0))
+        self.request_one("set link", name, Request::new(RouteNetlinkMessage::SetLink(link), 0))
     }
 
-    fn one(
+    fn request_one(
         &mut self,
         action: &'static str,
         object: &dyn ToString,

@@ -1,6 +1,8 @@
-//! BPF programs that guard pods' links and the node instead of nftables rules.
+//! Manages the BPF guards: anti-spoofing programs that protect pod links and the node, as an alternative to nftables
+//! rules.
 //!
-//! The elements of table inet stay in its sets. The programs have copies in their maps, which each agent fills from there.
+//! The sets of the nftables `inet` table remain the source of truth. Each agent copies their elements into the
+//! programs' BPF maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +12,22 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Element, ElementValue, Key, Link, LinkKind, Row, Step, StepError};
 use tartan_model::IfName;
 
-use crate::apply::Answer;
+use crate::apply::StepResult;
 use crate::kernel::Kernel;
-use crate::marks::is_of_pod;
+use crate::marks::is_pod_link_name;
 use crate::read::LinkInfo;
 use crate::{KernelError, Rtnl, write};
 
-/// The loaded programs, their elements, and the links that they guard.
+/// The loaded BPF programs, the set elements copied into their maps, and the links that they are attached to.
 #[derive(Debug)]
 pub(crate) struct Programs {
     guards: Guards,
     pins: Pins,
-    /// Elements by the link that they name, which may not exist yet; None for those of the node.
+    /// Set elements by the link that they refer to, which may not exist yet. The key `None` holds node-wide elements.
     elements: BTreeMap<Option<IfName>, BTreeSet<ElementValue>>,
-    /// Indexes of guarded links.
+    /// Indexes of the links that have the guard program attached.
     links: BTreeMap<IfName, u32>,
-    /// Whether the programs of previous agents are removed.
+    /// True once the programs of previous agents have been removed.
     has_taken_over: bool,
 }
 
@@ -34,7 +36,8 @@ impl Programs {
         Ok(self.guards.denied()?)
     }
 
-    /// Adds or removes an element. One of a missing link is stored until the link is guarded.
+    /// Adds an element to the BPF maps or removes it. An element for a link that does not exist yet is kept until the
+    /// program is attached to that link.
     fn update(&mut self, element: &ElementValue, present: bool) -> Result<(), BpfError> {
         let link = element.link().cloned();
         let elements = self.elements.entry(link.clone()).or_default();
@@ -45,7 +48,7 @@ impl Programs {
             Some(index) => self.guards.remove(element, index),
             None => Ok(()),
         };
-        // A refused update leaves the maps as they were.
+        // A failed update left the BPF maps unchanged, so roll back the local copy.
         if done.is_err() && present {
             elements.remove(element);
         } else if done.is_err() {
@@ -57,7 +60,8 @@ impl Programs {
         done
     }
 
-    /// Guards a link. Its index may differ from that of a previous link of this name.
+    /// Attaches the guard program to a link and writes the link's elements to the maps. If an earlier link of this name
+    /// had another index, its map entries are removed.
     fn guard(&mut self, requests: &mut Rtnl, link: &IfName, index: u32) -> Result<(), BpfError> {
         let previous = self.links.insert(link.clone(), index).filter(|previous| *previous != index);
         for element in self.elements.get(&Some(link.clone())).into_iter().flatten() {
@@ -66,14 +70,14 @@ impl Programs {
             }
             self.guards.insert(element, index)?;
         }
-        // The link may have the qdisc already, so its refusal matters only if the program is refused, too.
-        let qdisc = requests.request(vec![write::give_ingress(index)]);
+        // The qdisc may already exist, so an error here matters only if attaching the program fails too.
+        let qdisc = requests.request(vec![write::add_ingress_qdisc(index)]);
         self.guards.guard(index).inspect_err(|_| {
             tracing::warn!("cannot guard {link}; the request for its ingress qdisc returned {qdisc:?}");
         })
     }
 
-    /// Whether a link has its program and is the one that was guarded under this name.
+    /// Returns true if the program is attached to the link, and the link's index has not changed since.
     fn is_guarded(&self, link: &IfName, index: u32) -> bool {
         self.links.get(link) == Some(&index) && self.guards.is_guarded(index)
     }
@@ -90,7 +94,8 @@ impl Programs {
         }
     }
 
-    /// Fills the maps with the elements that were read, guards these links, and then removes the programs of previous agents.
+    /// Fills the maps with the elements in `rows`, attaches the program to `links`, and then removes the programs of
+    /// previous agents.
     fn sync(&mut self, requests: &mut Rtnl, links: &[(IfName, u32)], rows: &[Row]) -> Result<(), BpfError> {
         self.sync_elements(rows)?;
         for (link, index) in links {
@@ -127,11 +132,11 @@ impl Programs {
 }
 
 impl Kernel {
-    /// Lets BPF programs guard routed pods and the node, from the next [`Kernel::read`] on, and pins them. The pinned programs of
-    /// previous agents are removed then.
+    /// Selects BPF programs for the anti-spoofing checks on routed pods and the node. The next [`Kernel::read`]
+    /// attaches and pins them, and removes the pinned programs of previous agents.
     ///
     /// # Errors
-    /// When the kernel does not support the programs; then use nftables.
+    /// Fails if the programs cannot be loaded. Fall back to [`Kernel::use_rules`] in that case.
     pub fn use_programs(&mut self, pins: Pins) -> Result<(), BpfError> {
         let Some(filter) = &mut self.filter else { return Err(BpfError::NoNftables) };
         let guards = Guards::load(pins.clone())?;
@@ -141,7 +146,8 @@ impl Kernel {
         Ok(())
     }
 
-    /// Lets nftables guard. BPF programs that previous agents have pinned are removed once the rules are written.
+    /// Selects nftables for the anti-spoofing checks. BPF programs pinned by previous agents are removed once the rules
+    /// are written.
     pub fn use_rules(&mut self, pins: Pins) {
         self.programs = None;
         self.former_programs = Some(pins);
@@ -151,19 +157,19 @@ impl Kernel {
         self.pending.ruleset_stale = true;
     }
 
-    /// Whether BPF programs guard, and not nftables.
+    /// Returns true if BPF programs, rather than nftables rules, perform the anti-spoofing checks.
     pub fn is_guarded_by_programs(&self) -> bool {
         self.programs.is_some()
     }
 
-    /// Guards pods' links that lost their program or came from another namespace.
-    pub(crate) fn guard_again(&mut self, indexes: &BTreeSet<u32>) {
+    /// Reattaches the guard program to pod links that lost it or were moved in from another namespace.
+    pub(crate) fn restore_guards(&mut self, indexes: &BTreeSet<u32>) {
         let Some(programs) = &mut self.programs else { return };
         for index in indexes {
             if self.links.name(*index).is_none() {
                 programs.forget(*index);
             }
-            let Some(link) = self.links.ours(*index).filter(|link| is_of_pod(link.as_str())) else {
+            let Some(link) = self.links.ours(*index).filter(|link| is_pod_link_name(link.as_str())) else {
                 continue;
             };
             if programs.is_guarded(link, *index) {
@@ -173,24 +179,25 @@ impl Kernel {
                 Ok(()) => tracing::warn!("{link} had lost its BPF program"),
                 Err(_) if is_gone(link, *index) => {}
                 Err(error) => {
-                    tracing::warn!("{link} has no guard: {}", explain(error));
+                    tracing::warn!("{link} has no guard: {}", step_error(error));
                     self.pending.lost = true;
                 }
             }
         }
     }
 
-    /// Updates the programs from what was read, and guards all links of pods. If that fails, nftables guards from now on.
+    /// Updates the BPF maps from the rows just read and attaches the guard program to all pod links. If that fails,
+    /// switches to nftables permanently.
     pub(crate) fn guard_all(&mut self, seen: &[LinkInfo], rows: &mut [Row]) {
-        let ours = |seen: &&LinkInfo| is_of_pod(seen.name.as_str()) && self.links.is_ours(seen);
+        let ours = |seen: &&LinkInfo| is_pod_link_name(seen.name.as_str()) && self.links.is_ours(seen);
         let links: Vec<(IfName, u32)> =
             seen.iter().filter(ours).map(|seen| (seen.name.clone(), seen.index)).collect();
         let Some(programs) = &mut self.programs else { return };
         if let Err(error) = programs.sync(&mut self.requests, &links, rows) {
             let pins = programs.pins.clone();
-            tracing::warn!("nftables guards pods from now on, as BPF programs cannot: {}", explain(error));
+            tracing::warn!("nftables guards pods from now on, as BPF programs cannot: {}", step_error(error));
             self.use_rules(pins);
-            // An incomplete ruleset keeps links down until the rules are written.
+            // Marking the ruleset as not intact keeps links down until the rules are written.
             let rulesets = rows.iter_mut().filter_map(|row| match row {
                 Row::Ruleset(ruleset) => Some(ruleset),
                 _ => None,
@@ -199,8 +206,8 @@ impl Kernel {
         }
     }
 
-    /// Copies changes of the nftables sets to the programs. A step fails if the programs refuse its element.
-    pub(crate) fn update_programs(&mut self, steps: &[Step], answers: &mut [Answer]) {
+    /// Copies changes of the nftables sets to the BPF maps. A step fails if its element cannot be updated in the maps.
+    pub(crate) fn update_programs(&mut self, steps: &[Step], answers: &mut [StepResult]) {
         let done = steps.iter().zip(&*answers).find(|(step, _)| step.key() == Key::Ruleset);
         let done = done.filter(|(_, answer)| answer.is_ok()).map(|(step, _)| step);
         if matches!(done, Some(Step::Remove { .. }))
@@ -218,30 +225,31 @@ impl Kernel {
                 Step::Remove { row } => (row, false),
             };
             if let Row::Element(Element { table: TableFamily::Inet, value }) = row {
-                *answer = programs.update(value, present).map_err(explain);
-                // The set has the element, so only a full read finds the difference.
+                *answer = programs.update(value, present).map_err(step_error);
+                // The nftables set was updated but the map was not. Only a full read detects that difference.
                 self.pending.lost |= answer.is_err();
             }
         }
     }
 
-    /// Removes the programs of previous agents, after nftables has taken over.
+    /// Removes the BPF programs of previous agents after nftables has taken over.
     fn remove_former_programs(&mut self) {
         let Some(pins) = self.former_programs.take() else { return };
         self.receive_events();
-        self.links.ours_where(|link| is_of_pod(link.as_str())).for_each(tartan_bpf::unguard);
+        self.links.owned_matching(|link| is_pod_link_name(link.as_str())).for_each(tartan_bpf::unguard);
         if let Err(error) = pins.remove() {
             tracing::warn!("BPF programs of a previous agent stay in {}: {error}", pins.folder().display());
         }
     }
 
-    /// Whether a new link stays down until a program guards it.
+    /// Returns true if a new link must stay down until the guard program is attached to it.
     pub(crate) fn is_guarded_later(&self, link: &Link) -> bool {
         link.kind == LinkKind::Veth && self.programs.is_some()
     }
 
-    /// Guards pods' links that were just created, then sets them up. A link that cannot be guarded is deleted.
-    pub(crate) fn guard_made(&mut self, steps: &[Step], answers: &mut [Answer]) {
+    /// Attaches the guard program to newly created pod links and then sets them up. If attaching fails, the link is
+    /// deleted.
+    pub(crate) fn guard_new_links(&mut self, steps: &[Step], answers: &mut [StepResult]) {
         let created = steps.iter().zip(&*answers).enumerate().filter(|(_, (_, answer))| answer.is_ok());
         let links = created.filter_map(|(position, (step, _))| match step {
             Step::Create { row: Row::Link(link) } if self.is_guarded_later(link) => Some((position, link)),
@@ -251,20 +259,20 @@ impl Kernel {
         if links.is_empty() {
             return;
         }
-        let found = self.find(links.iter().map(|(_, link)| &link.name));
+        let found = self.find_links(links.iter().map(|(_, link)| &link.name));
         let Some(programs) = &mut self.programs else { return };
         let mut requests = Vec::new();
         for (position, link) in links {
             let index = found.get(&link.name).map(|seen| seen.index).ok_or(StepError::Gone);
             let guarded = index.and_then(|index| {
                 let done = programs.guard(&mut self.requests, &link.name, index);
-                done.map(|()| index).map_err(explain)
+                done.map(|()| index).map_err(step_error)
             });
             match guarded {
-                Ok(index) if link.up => requests.push(write::raise_link(index).request),
+                Ok(index) if link.up => requests.push(write::set_link_up(index).request),
                 Ok(_) => {}
                 Err(error) => {
-                    requests.push(write::unmake_link(&link.name));
+                    requests.push(write::undo_create_link(&link.name));
                     if let Some(answer) = answers.get_mut(position) {
                         *answer = Err(error);
                     }
@@ -275,12 +283,12 @@ impl Kernel {
     }
 }
 
-/// Whether a link was deleted or replaced meanwhile.
+/// Returns true if a link has been deleted or replaced in the meantime.
 fn is_gone(link: &IfName, index: u32) -> bool {
     if_nametoindex(link.as_str()) != Ok(index)
 }
 
-fn explain(error: BpfError) -> StepError {
+fn step_error(error: BpfError) -> StepError {
     let text = match std::error::Error::source(&error) {
         Some(source) => format!("BPF guards: {error}: {source}"),
         None => format!("BPF guards: {error}"),

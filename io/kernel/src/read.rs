@@ -1,4 +1,4 @@
-//! From the kernel's messages to rows.
+//! Converts the kernel's link, address, neighbor and FDB messages to rows, and caches the table of links.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,7 +22,7 @@ use crate::marks::{LOOPBACK, Marks, PROTOCOL};
 use crate::message;
 use crate::rtnl::Message;
 
-/// A link as the kernel tells of it.
+/// A parsed link message.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkInfo {
     pub(crate) index: u32,
@@ -36,12 +36,12 @@ pub(crate) struct LinkInfo {
     pub(crate) master: Option<u32>,
     hairpin_nat: bool,
     pub(crate) in_segment: bool,
-    /// None: as links are made.
+    /// `None` if the link has the default size.
     gso_max_size: Option<u32>,
     pub(crate) group: u32,
 }
 
-/// What is remembered of each link, ours or not.
+/// The cached properties of a link, whether or not Tartan owns it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkSummary {
     pub(crate) name: IfName,
@@ -51,7 +51,7 @@ pub(crate) struct LinkSummary {
     pub(crate) mac: Option<Mac>,
 }
 
-/// All links by index, for the messages that name them so.
+/// Cache of all links by index, used to resolve the link indexes in other messages.
 #[derive(Debug)]
 pub(crate) struct Links {
     marks: Marks,
@@ -67,13 +67,13 @@ impl Links {
         self.known.clear();
     }
 
-    /// Takes a link in; gives back what was known of that index.
-    pub(crate) fn learn(&mut self, seen: &LinkInfo) -> Option<LinkSummary> {
+    /// Adds or updates a link. Returns the previous entry for its index.
+    pub(crate) fn insert(&mut self, seen: &LinkInfo) -> Option<LinkSummary> {
         let ours = self.is_ours(seen);
         self.known.insert(seen.index, LinkSummary::new(seen, ours))
     }
 
-    pub(crate) fn forget(&mut self, index: u32) -> Option<LinkSummary> {
+    pub(crate) fn remove(&mut self, index: u32) -> Option<LinkSummary> {
         self.known.remove(&index)
     }
 
@@ -81,21 +81,22 @@ impl Links {
         self.known.get(&index).map(|known| &known.name)
     }
 
+    /// Returns the name of a link if Tartan owns it.
     pub(crate) fn ours(&self, index: u32) -> Option<&IfName> {
         self.known.get(&index).filter(|known| known.ours).map(|known| &known.name)
     }
 
-    pub(crate) fn ours_where(&self, holds: impl Fn(&IfName) -> bool) -> impl Iterator<Item = u32> {
-        let ours = self.known.iter().filter(move |(_, known)| known.ours && holds(&known.name));
+    pub(crate) fn owned_matching(&self, predicate: impl Fn(&IfName) -> bool) -> impl Iterator<Item = u32> {
+        let ours = self.known.iter().filter(move |(_, known)| known.ours && predicate(&known.name));
         ours.map(|(index, _)| *index)
     }
 
-    /// Whether the name is one of ours, whatever the link's mark.
+    /// Returns true if Tartan uses this link name, regardless of the link's alias.
     pub(crate) fn is_our_name(&self, name: &IfName) -> bool {
         self.marks.is_our_name(name)
     }
 
-    /// Whether a link could be the uplink, by its name.
+    /// Returns true if a link could be the uplink: it is unknown, or its name is not one of Tartan's.
     pub(crate) fn is_underlay(&self, index: u32) -> bool {
         self.name(index).is_none_or(|name| !self.is_our_name(name))
     }
@@ -111,7 +112,8 @@ impl Links {
         self.row(seen).is_some()
     }
 
-    /// The row of a link; None if it is not ours, or nothing that we could have made.
+    /// Converts a link to a row. Returns `None` if the link is not marked as Tartan's, or if Tartan could not have
+    /// created it.
     pub(crate) fn row(&self, seen: &LinkInfo) -> Option<Link> {
         if !seen.is_marked(&self.marks) {
             return None;
@@ -130,27 +132,28 @@ impl Links {
             master: seen.master.and_then(|index| self.name(index).cloned()),
             hairpin_nat: seen.hairpin_nat,
             in_segment: seen.in_segment,
-            // A bridge has that of its ports.
+            // Ignored on a node, where a bridge inherits the value from its ports.
             gso_max_size: seen.gso_max_size.filter(|_| !self.is_node()),
             alias: alias.into(),
             peer: None,
         })
     }
 
-    /// Whether the links are a node's, and not a pod's.
+    /// Returns true if these are the links of a node rather than a pod.
     pub(crate) fn is_node(&self) -> bool {
         self.marks == Marks::Node
     }
 
-    /// Whether the link is a node's loopback interface.
+    /// Returns true if the link is a node's loopback interface.
     pub(crate) fn is_loopback(&self, index: u32) -> bool {
         self.is_node() && index == LOOPBACK
     }
 
-    /// The row of an address; None if neither its link nor itself bears our mark, or the kernel made it.
+    /// Converts an address to a row. Returns `None` if neither the address nor its link is marked as Tartan's, and for
+    /// a link-local address that the kernel generated in a pod.
     pub(crate) fn address(&self, message: &AddressMessage) -> Option<Address> {
         let index = message.header.index;
-        let is_marked = || self.is_loopback(index) && message.attributes.contains(&message::OURS);
+        let is_marked = || self.is_loopback(index) && message.attributes.contains(&message::OWNER_PROTOCOL);
         let link = self.ours(index).or_else(|| self.name(index).filter(|_| is_marked()))?;
         let address = interface_address(message)?;
         if matches!(self.marks, Marks::Pod(_)) && is_automatic(message, address.address()) {
@@ -164,7 +167,7 @@ impl Links {
         Some(Address { link: link.clone(), address, scope })
     }
 
-    /// The key and row of a neighbour on a link of ours; no row if the neighbour is not ours.
+    /// Returns the key of a neighbor entry on one of Tartan's links, and also its row if Tartan created the entry.
     pub(crate) fn neighbor(&self, message: &NeighbourMessage) -> Option<(Key, Option<Neighbor>)> {
         let link = self.ours(message.header.ifindex)?;
         let mut address = None;
@@ -190,8 +193,8 @@ impl Links {
         Some((Key::Neighbor(link.clone(), address), row))
     }
 
-    /// The row of a forwarding entry; None if it is neither one of a VXLAN device of ours nor a static one of a bridge of ours. Of a
-    /// port the kernel tells both in one.
+    /// Converts an FDB entry to a row. Returns `None` unless it is an entry of one of Tartan's VXLAN devices or a
+    /// static entry of one of Tartan's bridges. The dump of a VXLAN device that is a bridge port contains both kinds.
     pub(crate) fn fdb(&self, message: &NeighbourMessage) -> Option<Row> {
         let link = self.ours(message.header.ifindex)?.clone();
         let mut dst = None;
@@ -202,7 +205,8 @@ impl Links {
                 NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => dst = to_address(bytes),
                 NeighbourAttribute::LinkLayerAddress(bytes) => mac = to_mac(bytes),
                 NeighbourAttribute::Controller(index) => bridge = Some(*index),
-                // Each entry of a bridge is there once more for the VLAN that its ports are in, which nobody filters by.
+                // A bridge duplicates each entry for its ports' default VLAN. VLAN filtering is not used, so skip the
+                // duplicate.
                 NeighbourAttribute::Vlan(_) => return None,
                 _ => {}
             }
@@ -228,19 +232,20 @@ impl LinkSummary {
 }
 
 impl LinkInfo {
-    /// Whether it is of a kind that leads to a container (veth) or a virtual machine (TAP).
+    /// Returns true if this type of link connects a container (veth) or a virtual machine (TAP).
     pub(crate) fn leads_to_guest(&self) -> bool {
         matches!(self.kind, Some(LinkKind::Veth | LinkKind::Tun))
     }
 
-    /// Whether it bears our mark, whatever kind of link it is. The sleeve's devices get their alias after they were made.
+    /// Returns true if the link is marked as Tartan's, whatever its type. The TUN/TAP devices of the userspace tunnel
+    /// (the sleeve) are recognized by name, because their alias is set only after they are created.
     pub(crate) fn is_marked(&self, marks: &Marks) -> bool {
         let has_name = [IfName::SLEEVE, IfName::SEGMENT].contains(&self.name);
         let is_sleeve = *marks == Marks::Node && has_name && self.kind == Some(LinkKind::Tun);
         is_sleeve || marks.is_ours(&self.name, &self.alias)
     }
 
-    /// A link whose name we cannot write down cannot matter to us: None.
+    /// Extracts a link's properties. Returns `None` if its name is not a valid [`IfName`]; Tartan ignores such links.
     pub(crate) fn of(message: &LinkMessage) -> Option<LinkInfo> {
         let mut seen = LinkInfo {
             index: message.header.index,
@@ -268,7 +273,8 @@ impl LinkInfo {
                 LinkAttribute::LinkInfo(infos) => {
                     seen.kind = link_kind(infos);
                     seen.hairpin_nat = is_hairpin_nat(infos);
-                    // The address comes first (net/core/rtnetlink.c, `rtnl_fill_ifinfo`).
+                    // `seen.mac` is already set: the kernel emits the address first (net/core/rtnetlink.c,
+                    // `rtnl_fill_ifinfo`).
                     seen.in_segment = is_in_segment(infos, seen.mac);
                 }
                 LinkAttribute::Controller(index) => seen.master = Some(*index),
@@ -282,7 +288,7 @@ impl LinkInfo {
         Some(seen)
     }
 
-    /// The link that a message from a dump or a lookup tells of.
+    /// Parses a link from a reply to a dump or a query.
     pub(crate) fn read(message: &Message<'_>) -> Option<LinkInfo> {
         match message.parse().ok()? {
             RouteNetlinkMessage::NewLink(link) => LinkInfo::of(&link),
@@ -308,7 +314,8 @@ fn link_kind(infos: &[InfoAttribute]) -> Option<LinkKind> {
     }
 }
 
-/// See [`Link::hairpin_nat`]. A bridge that says nothing of it has no such setting (CONFIG_BRIDGE_NETFILTER).
+/// Derives [`Link::hairpin_nat`] from a link's attributes. A kernel without CONFIG_BRIDGE_NETFILTER omits the bridge
+/// options, which then count as enabled.
 fn is_hairpin_nat(infos: &[InfoAttribute]) -> bool {
     infos.iter().any(|info| match info {
         InfoAttribute::Data(InfoData::Bridge(data)) => data.iter().all(|option| match option {
@@ -322,9 +329,12 @@ fn is_hairpin_nat(infos: &[InfoAttribute]) -> bool {
     })
 }
 
-/// See [`Link::in_segment`]. All of it has to be so, or it is written anew. A kernel without CONFIG_BRIDGE_IGMP_SNOOPING says nothing
-/// of queriers and multicast routers (net/bridge/br_netlink.c, `br_fill_info` and `br_port_fill_attrs`), and of everything else always:
-/// the bridge is told by its MAC address there.
+/// Derives [`Link::in_segment`] from a link's attributes. Every option must match, so that a partly configured link is
+/// configured again.
+///
+/// A kernel without CONFIG_BRIDGE_IGMP_SNOOPING omits the querier and multicast router options, but always reports the
+/// others (net/bridge/br_netlink.c, `br_fill_info` and `br_port_fill_attrs`). On such a kernel, a segment's bridge is
+/// recognized by its MAC address.
 fn is_in_segment(infos: &[InfoAttribute], mac: Option<Mac>) -> bool {
     infos.iter().any(|info| match info {
         InfoAttribute::Data(InfoData::Bridge(data)) => {
@@ -336,8 +346,9 @@ fn is_in_segment(infos: &[InfoAttribute], mac: Option<Mac>) -> bool {
         }
         InfoAttribute::PortData(InfoPortData::BridgePort(data)) => {
             let is_router = |option: &InfoBridgePort| matches!(option, InfoBridgePort::MulticastRouter(_));
-            let says_router = data.iter().any(is_router);
-            let has = |option: &InfoBridgePort| data.contains(option) || (is_router(option) && !says_router);
+            let reports_router = data.iter().any(is_router);
+            let has =
+                |option: &InfoBridgePort| data.contains(option) || (is_router(option) && !reports_router);
             message::tunnel_port(true).iter().all(has)
         }
         _ => false,
@@ -346,7 +357,7 @@ fn is_in_segment(infos: &[InfoAttribute], mac: Option<Mac>) -> bool {
 
 fn vxlan(data: &[InfoVxlan]) -> Option<LinkKind> {
     let mut vni = None;
-    // A device without a local address is none that we would make, and differs from all of ours by this.
+    // Tartan always sets a local address, so this default never matches a desired device.
     let mut local = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let mut port = 0;
     for attribute in data {
@@ -361,7 +372,8 @@ fn vxlan(data: &[InfoVxlan]) -> Option<LinkKind> {
     Some(LinkKind::Vxlan { vni: vni?, local, port })
 }
 
-/// The address of a message. IFA_LOCAL is ours where the two differ, on a point-to-point link (rtnetlink(7)).
+/// Returns the local address in an address message. On a point-to-point link, IFA_LOCAL is the local address and
+/// IFA_ADDRESS is the peer's (rtnetlink(7)).
 pub(crate) fn interface_address(message: &AddressMessage) -> Option<InterfaceAddress> {
     let mut found = None;
     for attribute in &message.attributes {
@@ -374,7 +386,7 @@ pub(crate) fn interface_address(message: &AddressMessage) -> Option<InterfaceAdd
     InterfaceAddress::new(found?, message.header.prefix_len)
 }
 
-/// All flags of an address; the header has only the first eight.
+/// Returns all flags of an address. The header holds only the low eight bits, so the attribute takes precedence.
 pub(crate) fn address_flags(message: &AddressMessage) -> AddressFlags {
     message
         .attributes
@@ -386,7 +398,8 @@ pub(crate) fn address_flags(message: &AddressMessage) -> AddressFlags {
         .unwrap_or(AddressFlags::from_bits_retain(message.header.flags.bits().into()))
 }
 
-/// The link-local address that the kernel makes of its own accord: we always set IFA_F_NODAD, it never does.
+/// Returns true for a link-local address that the kernel generated. Tartan always sets IFA_F_NODAD, and the kernel
+/// never does.
 fn is_automatic(message: &AddressMessage, address: IpAddr) -> bool {
     match address {
         IpAddr::V6(v6) => v6.is_unicast_link_local() && !address_flags(message).contains(AddressFlags::Nodad),
@@ -394,7 +407,7 @@ fn is_automatic(message: &AddressMessage, address: IpAddr) -> bool {
     }
 }
 
-/// Destination and metric.
+/// Returns a route's destination and metric, which together identify its row.
 pub(crate) fn route_key(message: &RouteMessage) -> Option<(Cidr, u32)> {
     let family = u8::from(message.header.address_family);
     let family = if family == libc::AF_INET as u8 { Family::Ipv4 } else { Family::Ipv6 };
@@ -410,7 +423,7 @@ pub(crate) fn route_key(message: &RouteMessage) -> Option<(Cidr, u32)> {
     Some((Cidr::containing(dst, message.header.destination_prefix_length)?, metric))
 }
 
-/// The link that a route leaves by; of several next hops the first.
+/// Returns the index of a route's outgoing link. For a multipath route, this is the first next hop's link.
 pub(crate) fn oif(message: &RouteMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
@@ -420,7 +433,8 @@ pub(crate) fn oif(message: &RouteMessage) -> Option<u32> {
 }
 
 pub(crate) fn is_router_advertised(message: &RouteMessage) -> bool {
-    // Kernels before 4.17 name themselves, and let the route expire (net/ipv6/route.c, `rt6_add_dflt_router`).
+    // Kernels before 4.17 use protocol `kernel` with an expiry time instead of `ra` (net/ipv6/route.c,
+    // `rt6_add_dflt_router`).
     let expires = message.attributes.iter().any(|attribute| match attribute {
         RouteAttribute::CacheInfo(info) => info.expires != 0,
         _ => false,
@@ -456,14 +470,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_without_multicast_snooping_shows_a_segment() {
+    fn segment_is_detected_without_multicast_snooping() {
         let port = |options: &[InfoBridgePort]| {
             let data = InfoPortData::BridgePort(options.to_vec());
             is_in_segment(&[InfoAttribute::PortData(data)], None)
         };
         let [all, other] = [true, false].map(message::tunnel_port);
         assert!(port(&all) && port(&all[..3]) && !port(&all[1..]) && !port(&other));
-        assert!(!port(&[&all[..3], &other[3..]].concat()), "it says that the port is no router");
+        assert!(
+            !port(&[&all[..3], &other[3..]].concat()),
+            "the port is reported as not being a multicast router"
+        );
 
         let bridge = |options: &[InfoBridge], mac| {
             is_in_segment(&[InfoAttribute::Data(InfoData::Bridge(options.to_vec()))], Some(mac))

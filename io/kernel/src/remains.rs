@@ -1,7 +1,7 @@
-//! Everything of ours in a network namespace, whatever release made it: found by its marks alone, and taken away.
+//! Finds and removes everything that any Tartan release has left in a network namespace, for uninstalling.
 //!
-//! This is for somebody who leaves. What an agent wants and has are rows; here nothing is wanted, and what this release
-//! knows no rows for goes as well.
+//! Objects are recognized only by their ownership marks, not as rows, so this also removes kinds of object that the
+//! current release does not manage.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,29 +16,29 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{LinkKind, Row, Scope, XfrmRow};
 use tartan_model::{Family, IfName};
 
-use crate::apply::free_group;
+use crate::apply::unused_link_group;
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};
-use crate::message::{self, OURS, family as wire_family};
+use crate::message::{self, OWNER_PROTOCOL, family as wire_family};
 use crate::nft::docker;
 use crate::read::{LinkInfo, interface_address};
 use crate::xfrm::Xfrm;
 use crate::{Batch, KernelError, Nftables, Refused, Request, Rtnl, tables, write};
 
-/// The priorities of our rules, and the tables of our routes beside the main one.
-const NUMBERS: std::ops::RangeInclusive<u32> = 8400..=8499;
-/// What the names of our nftables begin with.
-const TABLES: &str = "tartan";
+/// The range reserved for the priorities of Tartan's routing rules and for the IDs of its extra routing tables.
+const RULE_PRIORITIES: std::ops::RangeInclusive<u32> = 8400..=8499;
+/// The name prefix of Tartan's nftables tables.
+const TABLE_PREFIX: &str = "tartan";
 
-/// Something of ours that is in the kernel.
+/// A kernel object that Tartan created and that uninstalling removes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remain {
-    what: String,
-    taking: Taking,
+    description: String,
+    removal: Removal,
 }
 
-/// How it is taken away.
+/// How to remove an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Taking {
+enum Removal {
     Request(Box<RouteNetlinkMessage>),
     Link(u32),
     Xfrm(XfrmRow),
@@ -49,27 +49,27 @@ enum Taking {
 
 impl fmt::Display for Remain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)
+        f.write_str(&self.description)
     }
 }
 
-/// Looks for what is ours in the network namespace that it was opened in.
+/// Finds and removes Tartan's objects in the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Remains {
     rtnl: Rtnl,
-    /// None where nobody uses IPsec.
+    /// `None` if the kernel's XFRM module is not loaded.
     xfrm: Option<Xfrm>,
-    /// None where the kernel has no nf_tables.
+    /// `None` if the kernel lacks nf_tables.
     nft: Option<Nftables>,
-    /// Where programs are pinned.
+    /// The location of the pinned BPF programs.
     pins: Pins,
 }
 
 impl Remains {
-    /// Opens the kernel of the calling thread's network namespace, whose agent has its programs pinned there.
+    /// Opens the calling thread's network namespace. `pins` is where that namespace's agent pins its BPF programs.
     ///
     /// # Errors
-    /// When there is no rtnetlink.
+    /// Fails if rtnetlink is unavailable.
     pub fn open(pins: Pins) -> Result<Remains, KernelError> {
         let nft = match Nftables::open() {
             Err(KernelError::Socket(error)) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => None,
@@ -78,10 +78,11 @@ impl Remains {
         Ok(Remains { rtnl: Rtnl::open()?, xfrm: Xfrm::open_if_loaded(), nft, pins })
     }
 
-    /// Everything, in the order in which it has to go: what guards goes last. What goes with a link is not named.
+    /// Returns all of Tartan's objects in removal order, with the packet filters last. Addresses and neighbor entries
+    /// that are deleted along with their link are not listed.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the kernel's state cannot be read.
     pub fn find(&mut self) -> Result<Vec<Remain>, KernelError> {
         let (all, ours) = self.links()?;
         let mut found = Vec::new();
@@ -91,24 +92,24 @@ impl Remains {
             found.extend(self.neighbors(family, &ours)?);
             found.extend(self.addresses(family, &all)?);
         }
-        found.extend(
-            ours.iter()
-                .map(|(index, name)| Remain { what: format!("link {name}"), taking: Taking::Link(*index) }),
-        );
+        found.extend(ours.iter().map(|(index, name)| Remain {
+            description: format!("link {name}"),
+            removal: Removal::Link(*index),
+        }));
         found.extend(self.xfrm()?);
         found.extend(self.tables()?);
         if self.pins.is_kept() {
-            let what = format!("programs kept in {}", self.pins.folder().display());
-            found.push(Remain { what, taking: Taking::Programs });
+            let description = format!("programs kept in {}", self.pins.folder().display());
+            found.push(Remain { description, removal: Removal::Programs });
         }
         Ok(found)
     }
 
-    /// Returns the bridges of other programs, such as Docker, podman and libvirt, whose containers or virtual machines the node
-    /// routes for, each with the family of one of its addresses.
+    /// Returns other programs' bridges (Docker, podman, libvirt) whose containers or virtual machines depend on the
+    /// node for routing. Each bridge is listed once per family in which it has a global address.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the links or addresses cannot be read.
     pub fn routed_bridges(&mut self) -> Result<BTreeSet<(Family, IfName)>, KernelError> {
         let dump = self.rtnl.dump(&tables::links())?;
         let links: Vec<LinkInfo> = dump.messages().filter_map(|message| LinkInfo::read(&message)).collect();
@@ -124,44 +125,45 @@ impl Remains {
                 if let Ok(RouteNetlinkMessage::NewAddress(address)) = message.parse()
                     && address.header.scope == AddressScope::Universe
                 {
-                    let holder = links.iter().find(|link| link.index == address.header.index);
-                    bridges.extend(holder.filter(is_local).map(|bridge| (family, bridge.name.clone())));
+                    let owner = links.iter().find(|link| link.index == address.header.index);
+                    bridges.extend(owner.filter(is_local).map(|bridge| (family, bridge.name.clone())));
                 }
             }
         }
         Ok(bridges)
     }
 
-    /// Takes these away, in their order; what is gone already counts as taken. An answer for each.
+    /// Removes objects in the given order and returns one result per object. An object that is already gone counts as
+    /// removed.
     pub fn take_away(&mut self, remains: &[Remain]) -> Vec<Result<(), Refused>> {
         let mut answers = Vec::with_capacity(remains.len());
         for run in remains.chunk_by(|a, b| a.is_link() == b.is_link()) {
             if run.first().is_some_and(Remain::is_link) {
-                answers.extend(self.take_links(run));
+                answers.extend(self.remove_links(run));
             } else {
-                answers.extend(run.iter().map(|remain| self.take_one(remain)));
+                answers.extend(run.iter().map(|remain| self.remove_one(remain)));
             }
         }
-        let is_absence = |refused: &Refused| {
+        let is_not_found = |refused: &Refused| {
             matches!(refused.errno, libc::ENOENT | libc::ESRCH | libc::ENODEV | libc::EADDRNOTAVAIL)
         };
-        let gone = |answer: Result<(), Refused>| match answer {
-            Err(refused) if is_absence(&refused) => Ok(()),
+        let ignore_not_found = |answer: Result<(), Refused>| match answer {
+            Err(refused) if is_not_found(&refused) => Ok(()),
             answer => answer,
         };
-        answers.into_iter().map(gone).collect()
+        answers.into_iter().map(ignore_not_found).collect()
     }
 
-    fn take_one(&mut self, remain: &Remain) -> Result<(), Refused> {
-        match &remain.taking {
-            Taking::Request(message) => self.ask(Request::new(message.as_ref().clone(), 0)),
-            Taking::Link(index) => self.ask(write::remove_link(*index).request),
-            Taking::Xfrm(row) => self.xfrm.as_mut().map_or(Ok(()), |xfrm| xfrm.remove(row)),
-            Taking::DockerRule(family) => {
+    fn remove_one(&mut self, remain: &Remain) -> Result<(), Refused> {
+        match &remain.removal {
+            Removal::Request(message) => self.request(Request::new(message.as_ref().clone(), 0)),
+            Removal::Link(index) => self.request(write::remove_link(*index).request),
+            Removal::Xfrm(row) => self.xfrm.as_mut().map_or(Ok(()), |xfrm| xfrm.remove(row)),
+            Removal::DockerRule(family) => {
                 self.nft.as_mut().map_or(Ok(()), |nft| docker::remove(nft, *family))
             }
-            Taking::Programs => self.pins.remove().map_err(|error| Refused::from_io(&error)),
-            Taking::Table(family, name) => {
+            Removal::Programs => self.pins.remove().map_err(|error| Refused::from_io(&error)),
+            Removal::Table(family, name) => {
                 let Some(nft) = &mut self.nft else { return Ok(()) };
                 let mut batch = Batch::default();
                 batch.delete_table(*family, name);
@@ -173,26 +175,27 @@ impl Remains {
         }
     }
 
-    /// As a group, which costs the kernel one wait instead of one each; those that are left, one by one.
-    fn take_links(&mut self, links: &[Remain]) -> Vec<Result<(), Refused>> {
-        let indexes = links.iter().filter_map(|link| match link.taking {
-            Taking::Link(index) => Some(index),
+    /// Deletes the links as a link group, so that the kernel waits for RCU once instead of once per link. Any that
+    /// remain are then deleted one by one.
+    fn remove_links(&mut self, links: &[Remain]) -> Vec<Result<(), Refused>> {
+        let indexes = links.iter().filter_map(|link| match link.removal {
+            Removal::Link(index) => Some(index),
             _ => None,
         });
-        if let Some(group) = free_group(&mut self.rtnl).filter(|_| links.len() > 1) {
-            let wishes =
+        if let Some(group) = unused_link_group(&mut self.rtnl).filter(|_| links.len() > 1) {
+            let requests =
                 indexes.map(|index| write::group_link(index, group)).chain([write::remove_group(group)]);
-            self.rtnl.request(wishes.map(|wish| wish.request).collect());
+            self.rtnl.request(requests.map(|planned| planned.request).collect());
         }
-        links.iter().map(|link| self.take_one(link)).collect()
+        links.iter().map(|link| self.remove_one(link)).collect()
     }
 
-    fn ask(&mut self, request: Request) -> Result<(), Refused> {
+    fn request(&mut self, request: Request) -> Result<(), Refused> {
         self.rtnl.request(vec![request]).pop().unwrap_or(Ok(()))
     }
 
-    /// All links, and ours.
-    fn links(&mut self) -> Result<(Named, Named), KernelError> {
+    /// Returns all links, and separately Tartan's links.
+    fn links(&mut self) -> Result<(LinkNames, LinkNames), KernelError> {
         let dump = self.rtnl.dump(&tables::links())?;
         let (mut all, mut ours) = (Vec::new(), Vec::new());
         for seen in dump.messages().filter_map(|message| LinkInfo::read(&message)) {
@@ -208,7 +211,7 @@ impl Remains {
         let mut message = RuleMessage::default();
         message.header.family = wire_family(family);
         let dump = match self.rtnl.dump(&RouteNetlinkMessage::GetRule(message)) {
-            // A kernel without policy routing has none.
+            // A kernel without policy routing has no rules.
             Err(KernelError::Refused { source, .. }) if source.errno == libc::EOPNOTSUPP => {
                 return Ok(Vec::new());
             }
@@ -220,18 +223,18 @@ impl Remains {
                     RuleAttribute::Priority(priority) => Some(*priority),
                     _ => None,
                 })?;
-                let taking = Taking::Request(Box::new(RouteNetlinkMessage::DelRule(rule)));
-                NUMBERS
+                let removal = Removal::Request(Box::new(RouteNetlinkMessage::DelRule(rule)));
+                RULE_PRIORITIES
                     .contains(&priority)
-                    .then(|| Remain { what: format!("{family} rule {priority}"), taking })
+                    .then(|| Remain { description: format!("{family} rule {priority}"), removal })
             }
             _ => None,
         };
         Ok(dump.messages().filter_map(|message| message.parse().ok()).filter_map(rule).collect())
     }
 
-    /// Of all tables.
-    fn routes(&mut self, family: Family, links: &Named) -> Result<Vec<Remain>, KernelError> {
+    /// Finds Tartan's routes in all routing tables.
+    fn routes(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Remain>, KernelError> {
         let mut message = RouteMessage::default();
         message.header.address_family = wire_family(family);
         message.header.protocol = RouteProtocol::Other(PROTOCOL);
@@ -243,51 +246,51 @@ impl Remains {
             RouteNetlinkMessage::NewRoute(route)
                 if route.header.protocol == RouteProtocol::Other(PROTOCOL) =>
             {
-                Some(route_remain(route, links))
+                Some(route_leftover(route, links))
             }
             _ => None,
         };
         Ok(dump.messages().filter_map(|message| message.parse().ok()).filter_map(route).collect())
     }
 
-    /// On links that are not ours.
-    fn neighbors(&mut self, family: Family, ours: &Named) -> Result<Vec<Remain>, KernelError> {
+    /// Finds Tartan's neighbor entries on links that Tartan does not own.
+    fn neighbors(&mut self, family: Family, ours: &LinkNames) -> Result<Vec<Remain>, KernelError> {
         let dump = self.rtnl.dump(&tables::neighbors(family))?;
         let neighbor = |message| match message {
             RouteNetlinkMessage::NewNeighbour(entry)
                 if !ours.iter().any(|(index, _)| *index == entry.header.ifindex) =>
             {
                 let ours = NeighbourAttribute::Protocol(RouteProtocol::Other(PROTOCOL));
-                entry.attributes.contains(&ours).then(|| neighbor_remain(entry))
+                entry.attributes.contains(&ours).then(|| neighbor_leftover(entry))
             }
             _ => None,
         };
         Ok(dump.messages().filter_map(|message| message.parse().ok()).filter_map(neighbor).collect())
     }
 
-    /// On the loopback interface.
-    fn addresses(&mut self, family: Family, links: &Named) -> Result<Vec<Remain>, KernelError> {
+    /// Finds Tartan's addresses on the loopback interface.
+    fn addresses(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Remain>, KernelError> {
         let dump = self.rtnl.dump(&tables::addresses(family))?;
         let address = |message| match message {
-            RouteNetlinkMessage::NewAddress(found) if found.attributes.contains(&OURS) => {
+            RouteNetlinkMessage::NewAddress(found) if found.attributes.contains(&OWNER_PROTOCOL) => {
                 let is_on = |(index, _): &&(u32, IfName)| *index == found.header.index;
                 let (index, link) = links.iter().find(is_on).filter(|(index, _)| *index == LOOPBACK)?;
                 let address = interface_address(&found)?;
                 let message =
                     RouteNetlinkMessage::DelAddress(message::address(*index, address, Scope::Global));
-                let what = format!("address {address} dev {link}");
-                Some(Remain { what, taking: Taking::Request(Box::new(message)) })
+                let description = format!("address {address} dev {link}");
+                Some(Remain { description, removal: Removal::Request(Box::new(message)) })
             }
             _ => None,
         };
         Ok(dump.messages().filter_map(|message| message.parse().ok()).filter_map(address).collect())
     }
 
-    /// Policies go before the states that they need.
+    /// Finds Tartan's IPsec objects. Policies are listed before the states that they depend on.
     fn xfrm(&mut self) -> Result<Vec<Remain>, KernelError> {
         let rows = self.xfrm.as_mut().map_or(Ok(Vec::new()), Xfrm::read)?;
         let remain = |row| match row {
-            Row::Xfrm(row) => Some(Remain { what: row.to_string(), taking: Taking::Xfrm(row) }),
+            Row::Xfrm(row) => Some(Remain { description: row.to_string(), removal: Removal::Xfrm(row) }),
             _ => None,
         };
         Ok(rows.into_iter().rev().filter_map(remain).collect())
@@ -298,40 +301,44 @@ impl Remains {
         let mut found = Vec::new();
         for family in Family::ALL {
             if docker::accepts(nft, family)? {
-                found.push(Remain { what: docker::place(family), taking: Taking::DockerRule(family) });
+                found.push(Remain {
+                    description: docker::place(family),
+                    removal: Removal::DockerRule(family),
+                });
             }
         }
         for family in TableFamily::ALL {
-            let names = nft.tables(family)?.into_iter().filter(|name| name.starts_with(TABLES));
+            let names = nft.tables(family)?.into_iter().filter(|name| name.starts_with(TABLE_PREFIX));
             found.extend(names.map(|name| Remain {
-                what: format!("table {} {name}", family.as_str()),
-                taking: Taking::Table(family, name),
+                description: format!("table {} {name}", family.as_str()),
+                removal: Removal::Table(family, name),
             }));
         }
         Ok(found)
     }
 }
 
-/// Links by index.
-type Named = Vec<(u32, IfName)>;
+/// Link indexes and their names.
+type LinkNames = Vec<(u32, IfName)>;
 
 impl Remain {
     fn is_link(&self) -> bool {
-        matches!(self.taking, Taking::Link(_))
+        matches!(self.removal, Removal::Link(_))
     }
 }
 
-/// What a route is told by is enough to take it away.
-fn route_remain(route: RouteMessage, links: &Named) -> Remain {
+/// Builds the description and the delete request for a route. The request needs only the attributes that identify the
+/// route.
+fn route_leftover(route: RouteMessage, links: &LinkNames) -> Remain {
     let mut message = RouteMessage::default();
     message.header = route.header.clone();
-    // Set by the kernel (RTNH_F_, RTM_F_), and refused by it in a request.
+    // The kernel sets these flags (RTNH_F_*, RTM_F_*) in dumps but rejects them in requests.
     message.header.flags = Default::default();
     let (mut dst, mut dev) = (String::from("default"), String::new());
     for attribute in route.attributes {
         match &attribute {
             RouteAttribute::Destination(to) => {
-                dst = format!("{}/{}", plain(to), route.header.destination_prefix_length);
+                dst = format!("{}/{}", format_address(to), route.header.destination_prefix_length);
             }
             RouteAttribute::Oif(index) => {
                 let name = links.iter().find(|(other, _)| other == index).map(|(_, name)| name.to_string());
@@ -345,12 +352,12 @@ fn route_remain(route: RouteMessage, links: &Named) -> Remain {
     let kind = format!("{:?}", route.header.kind).to_lowercase();
     let kind = if kind == "unicast" { String::new() } else { format!("{kind} ") };
     Remain {
-        what: format!("route {kind}{dst}{dev}"),
-        taking: Taking::Request(Box::new(RouteNetlinkMessage::DelRoute(message))),
+        description: format!("route {kind}{dst}{dev}"),
+        removal: Removal::Request(Box::new(RouteNetlinkMessage::DelRoute(message))),
     }
 }
 
-fn plain(address: &netlink_packet_route::route::RouteAddress) -> String {
+fn format_address(address: &netlink_packet_route::route::RouteAddress) -> String {
     use netlink_packet_route::route::RouteAddress;
     match address {
         RouteAddress::Inet(address) => address.to_string(),
@@ -359,7 +366,7 @@ fn plain(address: &netlink_packet_route::route::RouteAddress) -> String {
     }
 }
 
-fn neighbor_remain(entry: NeighbourMessage) -> Remain {
+fn neighbor_leftover(entry: NeighbourMessage) -> Remain {
     use netlink_packet_route::neighbour::NeighbourAddress;
     let mut message = NeighbourMessage::default();
     message.header.family = entry.header.family;
@@ -373,7 +380,7 @@ fn neighbor_remain(entry: NeighbourMessage) -> Remain {
     };
     message.attributes.extend(destination);
     Remain {
-        what: format!("neighbor {address}"),
-        taking: Taking::Request(Box::new(RouteNetlinkMessage::DelNeighbour(message))),
+        description: format!("neighbor {address}"),
+        removal: Removal::Request(Box::new(RouteNetlinkMessage::DelNeighbour(message))),
     }
 }

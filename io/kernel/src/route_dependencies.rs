@@ -1,4 +1,5 @@
-//! What routes depend on, to tell which ones the kernel may have deleted without a notification.
+//! Tracks the links and source addresses that routes depend on, to infer which routes the kernel may have deleted
+//! without a notification.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -8,11 +9,11 @@ use std::net::IpAddr;
 use tartan_dataplane::Route;
 use tartan_model::{Cidr, Family, IfName};
 
-/// Destination and metric.
+/// A route's destination and metric.
 pub(crate) type RouteKey = (Cidr, u32);
 
-/// Index of our routes by link and source address. When either goes, the kernel may delete the routes without a
-/// notification.
+/// Index of Tartan's routes by link and source address. When either is removed, the kernel may delete the routes
+/// without a notification.
 #[derive(Debug, Default)]
 pub(crate) struct RouteDependencies {
     routes: HashMap<RouteKey, Dependencies>,
@@ -20,7 +21,7 @@ pub(crate) struct RouteDependencies {
     sources: HashMap<IpAddr, BTreeSet<RouteKey>>,
 }
 
-/// What a route depends on.
+/// The links and the source address that one route depends on.
 #[derive(Debug)]
 struct Dependencies {
     links: Box<[IfName]>,
@@ -50,14 +51,15 @@ impl RouteDependencies {
     pub(crate) fn remove(&mut self, key: RouteKey) {
         let Some(Dependencies { links, source, .. }) = self.routes.remove(&key) else { return };
         for link in links {
-            take_out(&mut self.links, link, &key);
+            remove_from_index(&mut self.links, link, &key);
         }
         if let Some(source) = source {
-            take_out(&mut self.sources, source, &key);
+            remove_from_index(&mut self.sources, source, &key);
         }
     }
 
-    /// Removes the routes that are only on a link and returns them, with whether others are on it too.
+    /// Removes and returns the routes whose only next hop is on `link`. The flag is true if multipath routes also use
+    /// the link.
     pub(crate) fn take(&mut self, link: &IfName) -> (Vec<RouteKey>, bool) {
         let is_only_here = |key: &RouteKey| self.routes.get(key).is_none_or(|route| route.links.len() < 2);
         let on = self.links.get(link).into_iter().flatten().copied();
@@ -66,31 +68,31 @@ impl RouteDependencies {
         (routes, !others.is_empty())
     }
 
-    /// Whether there is such a route.
+    /// Returns true if Tartan has a route with this key.
     pub(crate) fn has(&self, key: RouteKey) -> bool {
         self.routes.contains_key(&key)
     }
 
-    /// Whether a route has more next hops than these.
+    /// Returns true if a route still has next hops after `deleted` of them (at least one) were removed.
     pub(crate) fn has_more_next_hops(&self, key: RouteKey, deleted: usize) -> bool {
         self.routes.get(&key).is_some_and(|route| route.next_hops > deleted.max(1))
     }
 
-    /// Whether a route has this source address.
+    /// Returns true if any route has this source address.
     pub(crate) fn has_source(&self, source: IpAddr) -> bool {
         self.sources.contains_key(&source)
     }
 
-    /// Whether a route, or one of this family, is on a link.
-    pub(crate) fn is_under(&self, link: &IfName, family: Option<Family>) -> bool {
+    /// Returns true if any route uses `link`. If `family` is given, only routes of that family count.
+    pub(crate) fn has_route_on(&self, link: &IfName, family: Option<Family>) -> bool {
         self.links.get(link).is_some_and(|routes| {
             routes.iter().any(|(dst, _)| family.is_none_or(|family| dst.family() == family))
         })
     }
 }
 
-/// Takes a route out of one of the sets, and the set out once it is empty.
-fn take_out<K: Hash + Eq>(sets: &mut HashMap<K, BTreeSet<RouteKey>>, at: K, key: &RouteKey) {
+/// Removes a route from the set stored under `at`, and removes the set once it is empty.
+fn remove_from_index<K: Hash + Eq>(sets: &mut HashMap<K, BTreeSet<RouteKey>>, at: K, key: &RouteKey) {
     if let Entry::Occupied(mut set) = sets.entry(at) {
         set.get_mut().remove(key);
         if set.get().is_empty() {

@@ -1,4 +1,4 @@
-//! Routes: from rows to the kernel's messages and back.
+//! Converts routes between rows and rtnetlink messages.
 
 use std::net::IpAddr;
 use std::num::NonZeroU8;
@@ -15,53 +15,58 @@ use tartan_model::{Family, IfName, Mtu};
 use crate::marks::PROTOCOL;
 use crate::message;
 use crate::read::{Links, from_route, route_key};
-use crate::write::{CREATE, PlannedRequest, REPLACE, rid, want};
+use crate::write::{CREATE, PlannedRequest, REPLACE, plan, plan_removal};
 
 const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
-/// Looks up the index of a link; an error if the kernel does not have it.
+/// Resolves a link name to its index. Fails if the link does not exist.
 pub(crate) type LinkIndex<'a> = &'a dyn Fn(&IfName) -> Result<u32, StepError>;
 
 pub(crate) fn create_route(row: &Route, index: LinkIndex<'_>) -> Result<Vec<PlannedRequest>, StepError> {
-    Ok(vec![want(Message::NewRoute(full_route(row, index)?), CREATE)])
+    Ok(vec![plan(Message::NewRoute(full_route(row, index)?), CREATE)])
 }
 
-/// The metric of the route that stands in while one of IPv6 goes and comes: behind every other.
-const STAND_IN: u32 = 8499;
+/// Metric of the temporary route that carries traffic while an IPv6 route is deleted and added again. It is higher than
+/// that of Tartan's other routes.
+const TEMPORARY_METRIC: u32 = 8499;
 
-/// Replaces in place what can be: for IPv6 the kernel would take the first route with that destination and metric,
-/// whosever it is (net/ipv6/ip6_fib.c, `fib6_add_rt2node`), so there ours goes and comes in one send. No packet is
-/// without a way meanwhile, as the new one stands behind it first with another metric.
+/// Builds the requests that change a route. An IPv4 route is replaced in place.
+///
+/// For IPv6, the kernel would replace the first route with that destination and metric, even another program's
+/// (net/ipv6/ip6_fib.c, `fib6_add_rt2node`). The route is therefore deleted and added again in one send. A temporary
+/// copy of the new route with a higher metric is added first, so that packets always have a route.
 pub(crate) fn change_route(
     from: &Route,
     to: &Route,
     index: LinkIndex<'_>,
 ) -> Result<Vec<PlannedRequest>, StepError> {
     if to.dst.family() == Family::Ipv4 {
-        return Ok(vec![want(Message::NewRoute(full_route(to, index)?), REPLACE)]);
+        return Ok(vec![plan(Message::NewRoute(full_route(to, index)?), REPLACE)]);
     }
-    let stand_in = Route { metric: STAND_IN, ..to.clone() };
-    // Where it cannot be made, the new one cannot be made either, or one stands there already.
-    let before = create_route(&stand_in, index)?.into_iter().map(PlannedRequest::or_not);
+    let temporary = Route { metric: TEMPORARY_METRIC, ..to.clone() };
+    // Ignore a failure here: either adding the new route fails too, or the temporary route already exists.
+    let before = create_route(&temporary, index)?.into_iter().map(PlannedRequest::ignore_failure);
     let change = remove_route(from, index).into_iter().chain(create_route(to, index)?);
-    Ok(before.chain(change).chain(remove_route(&stand_in, index)).collect())
+    Ok(before.chain(change).chain(remove_route(&temporary, index)).collect())
 }
 
-/// Names protocol, link and metric, so that no other route to that destination is taken for ours. Several next hops are
-/// not named: of an IPv6 route only the named ones would be removed (net/ipv6/route.c, `ip6_route_del`), and some may be
-/// gone.
+/// Builds the request that deletes a route. It specifies the protocol, link and metric, so that it matches no other
+/// route to the same destination.
+///
+/// The next hops of a multipath route are omitted: for IPv6 the kernel would delete only the listed ones
+/// (net/ipv6/route.c, `ip6_route_del`), and some may already be gone.
 pub(crate) fn remove_route(row: &Route, index: LinkIndex<'_>) -> Vec<PlannedRequest> {
     let mut route = base_route(row);
-    // Any scope (net/ipv4/fib_trie.c, `fib_table_delete`).
+    // This scope matches routes of any scope (net/ipv4/fib_trie.c, `fib_table_delete`).
     route.header.scope = RouteScope::NoWhere;
     if let RouteKind::Link { link } | RouteKind::Foreign { link, .. } = &row.kind {
         route.attributes.extend(index(link).ok().map(RouteAttribute::Oif));
     }
     if let [NextHop { link, gateway, .. }] = row.next_hops() {
         route.attributes.extend(index(link).ok().map(RouteAttribute::Oif));
-        route.attributes.push(router(row, *gateway));
+        route.attributes.push(gateway_attribute(row, *gateway));
     }
-    vec![rid(Message::DelRoute(route))]
+    vec![plan_removal(Message::DelRoute(route))]
 }
 
 fn full_route(row: &Route, index: LinkIndex<'_>) -> Result<RouteMessage, StepError> {
@@ -79,7 +84,8 @@ fn full_route(row: &Route, index: LinkIndex<'_>) -> Result<RouteMessage, StepErr
     Ok(route)
 }
 
-/// A single next hop is not written as one of several, which a kernel without CONFIG_IP_ROUTE_MULTIPATH refuses.
+/// Adds the next hops to a route message. A single next hop is not encoded as RTA_MULTIPATH, which a kernel without
+/// CONFIG_IP_ROUTE_MULTIPATH rejects.
 fn add_next_hops(
     route: &mut RouteMessage,
     row: &Route,
@@ -88,16 +94,16 @@ fn add_next_hops(
 ) -> Result<(), StepError> {
     if let [NextHop { link, gateway, .. }] = next_hops {
         route.header.flags = RouteFlags::Onlink;
-        route.attributes.extend([RouteAttribute::Oif(index(link)?), router(row, *gateway)]);
+        route.attributes.extend([RouteAttribute::Oif(index(link)?), gateway_attribute(row, *gateway)]);
         return Ok(());
     }
     let hop = |NextHop { link, gateway, weight }: &NextHop| {
         let mut hop = RouteNextHop::default();
         hop.flags = RouteNextHopFlags::Onlink;
-        // struct rtnexthop has the weight less one (linux/rtnetlink.h).
+        // struct rtnexthop stores the weight minus one (linux/rtnetlink.h).
         hop.hops = weight.get() - 1;
         hop.interface_index = index(link)?;
-        hop.attributes.push(router(row, *gateway));
+        hop.attributes.push(gateway_attribute(row, *gateway));
         Ok(hop)
     };
     let next_hops: Result<Vec<RouteNextHop>, StepError> = next_hops.iter().map(hop).collect();
@@ -105,18 +111,20 @@ fn add_next_hops(
     Ok(())
 }
 
-fn router(row: &Route, gateway: IpAddr) -> RouteAttribute {
+fn gateway_attribute(row: &Route, gateway: IpAddr) -> RouteAttribute {
     match gateway {
         IpAddr::V6(v6) if row.dst.family() == Family::Ipv4 => RouteAttribute::Via(RouteVia::Inet6(v6)),
         _ => RouteAttribute::Gateway(gateway.into()),
     }
 }
 
-/// IPv4 goes by a route's MTU also when it forwards (`ip_dst_mtu_maybe_forward`, include/net/ip.h), IPv6 only by a locked
-/// one (`ip6_dst_mtu_maybe_forward`, include/net/ip6_route.h). A locked one would let the node's own IPv4 packets be
-/// fragmented.
+/// Returns the metrics that set a route's MTU. The MTU is locked for IPv6 only.
+///
+/// IPv4 forwarding always honors the route MTU (`ip_dst_mtu_maybe_forward`, include/net/ip.h), but IPv6 forwarding
+/// honors it only if it is locked (`ip6_dst_mtu_maybe_forward`, include/net/ip6_route.h). Locking it for IPv4 would
+/// allow locally generated packets to be fragmented.
 fn metrics(family: Family, mtu: Mtu) -> Vec<RouteMetric> {
-    /// RTAX_MTU (linux/rtnetlink.h): locks are a mask of such numbers.
+    /// The number of the MTU metric (linux/rtnetlink.h). The lock attribute is a bit mask of metric numbers.
     const RTAX_MTU: u32 = 2;
     let lock = match family {
         Family::Ipv4 => None,
@@ -139,24 +147,30 @@ fn base_route(row: &Route) -> RouteMessage {
     route
 }
 
-/// Whether a route leaves by a link of ours, told without parsing it.
-pub(crate) fn leaves_by_ours(message: &crate::Message<'_>, links: &Links) -> bool {
-    /// struct rtmsg has 12 bytes (linux/rtnetlink.h).
-    const HEADER: usize = 12;
-    let attributes = NlasIterator::new(message.payload.get(HEADER..).unwrap_or_default());
+/// Returns true if a route's outgoing link belongs to Tartan. Reads only RTA_OIF instead of parsing the whole message.
+pub(crate) fn uses_owned_link(message: &crate::Message<'_>, links: &Links) -> bool {
+    /// Size of struct rtmsg (linux/rtnetlink.h).
+    const RTMSG_LEN: usize = 12;
+    let attributes = NlasIterator::new(message.payload.get(RTMSG_LEN..).unwrap_or_default());
     let link = attributes.filter_map(Result::ok).find(|one| one.kind() == libc::RTA_OIF);
     let index = link.and_then(|link| link.value().try_into().ok().map(u32::from_ne_bytes));
     index.is_some_and(|index| links.ours(index).is_some())
 }
 
 impl Links {
-    /// The row of a route of others by a link of ours, if it has to go: one of a person's, or of a program that configures hosts.
-    /// What the kernel makes goes with its address, and a pod on a bridge may well be somebody's router.
+    /// Converts a foreign route on one of Tartan's links to a row, if Tartan should remove it. That applies to routes
+    /// added by an administrator or by a network configuration tool.
+    ///
+    /// Routes created by the kernel are kept, because they disappear with their address. Routes via a gateway are kept
+    /// unless the link is a tunnel, because a pod on a bridge may legitimately act as a router.
     pub(crate) fn foreign_route(&self, message: &RouteMessage) -> Option<Route> {
-        // Routing daemons put theirs back.
-        const MAKERS: [RouteProtocol; 4] =
+        // The protocols of routing daemons are not listed, because a daemon would just add its route again.
+        const REMOVABLE_PROTOCOLS: [RouteProtocol; 4] =
             [RouteProtocol::Boot, RouteProtocol::Static, RouteProtocol::Dhcp, RouteProtocol::Ra];
-        if !MAKERS.contains(&message.header.protocol) || !self.is_node() || table(message) != MAIN_TABLE {
+        if !REMOVABLE_PROTOCOLS.contains(&message.header.protocol)
+            || !self.is_node()
+            || table(message) != MAIN_TABLE
+        {
             return None;
         }
         let protocol = u8::from(message.header.protocol);
@@ -168,17 +182,18 @@ impl Links {
         if message.header.kind != RouteType::Unicast || gateway(&message.attributes).is_some() && !is_tunnel {
             return None;
         }
-        // Removal names destination, metric and link, by which the kernel does not find these.
-        let by_object =
+        // The delete request specifies only destination, metric and link, so it cannot match these kinds of route.
+        let uses_nexthop_object =
             message.attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::NhId(_)));
-        if by_object || message.header.tos != 0 || message.header.source_prefix_length != 0 {
+        if uses_nexthop_object || message.header.tos != 0 || message.header.source_prefix_length != 0 {
             return None;
         }
         let (dst, metric) = route_key(message)?;
         Some(Route { dst, metric, kind: RouteKind::Foreign { link, protocol }, source: None, mtu: None })
     }
 
-    /// The row of a route; None if it is not ours, or nothing that we could have made.
+    /// Converts a route to a row. Returns `None` if the route is not marked as Tartan's, or if Tartan could not have
+    /// created it.
     pub(crate) fn route(&self, message: &RouteMessage) -> Option<Route> {
         if u8::from(message.header.protocol) != PROTOCOL || table(message) != MAIN_TABLE {
             return None;
@@ -201,13 +216,14 @@ impl Links {
         Some(Route { dst, metric, kind, source, mtu })
     }
 
-    /// A route has its next hops in one attribute, or a single one in attributes of its own.
+    /// Reads a unicast route's next hops, either from RTA_MULTIPATH or, for a single hop, from the top-level
+    /// attributes.
     fn unicast(&self, attributes: &[RouteAttribute]) -> Option<RouteKind> {
-        let several = attributes.iter().find_map(|attribute| match attribute {
+        let multipath = attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::MultiPath(hops) => Some(hops),
             _ => None,
         });
-        if let Some(hops) = several {
+        if let Some(hops) = multipath {
             let hops: Option<Vec<NextHop>> = hops.iter().map(|hop| self.next_hop(hop)).collect();
             return Some(RouteKind::Via { next_hops: NextHops::new(hops?)? });
         }
@@ -223,7 +239,7 @@ impl Links {
 
     fn next_hop(&self, hop: &RouteNextHop) -> Option<NextHop> {
         let link = self.name(hop.interface_index)?.clone();
-        // struct rtnexthop has the weight less one (linux/rtnetlink.h).
+        // struct rtnexthop stores the weight minus one (linux/rtnetlink.h).
         let weight = NonZeroU8::MIN.saturating_add(hop.hops);
         Some(NextHop { weight, ..NextHop::new(gateway(&hop.attributes)?, link) })
     }
@@ -237,7 +253,7 @@ fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     })
 }
 
-/// The attribute holds numbers above 255, which the header cannot.
+/// Returns a route's table ID. The attribute takes precedence, because the header field cannot hold IDs above 255.
 pub(crate) fn table(message: &RouteMessage) -> u32 {
     let attribute = message.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Table(table) => Some(*table),

@@ -1,5 +1,5 @@
-//! The rtnetlink socket (rtnetlink(7)): requests in batches, dumps, and the bytes of messages. The socket of IPsec works in
-//! the same way.
+//! The rtnetlink socket (rtnetlink(7)): batched requests, dumps and message framing. The XFRM (IPsec) socket uses the
+//! same code.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -21,18 +21,18 @@ use thiserror::Error;
 
 use crate::{KernelError, netns};
 
-/// Requests in one send: the answers to them must fit the receive buffer.
-const BATCH: usize = 64;
-/// Bytes in one send.
-const BATCH_BYTES: usize = 32 << 10;
-/// A datagram of a dump or a notice is at most 32 KiB (`netlink_recvmsg`).
+/// Maximum number of requests per send. Their replies must fit the receive buffer.
+const MAX_BATCH_REQUESTS: usize = 64;
+/// A batch is sent once it reaches this many bytes.
+const MAX_BATCH_BYTES: usize = 32 << 10;
+/// Buffer size for reading one datagram. A dump or notification datagram is at most 32 KiB (`netlink_recvmsg`).
 pub(crate) const DATAGRAM: usize = 64 << 10;
-/// Room for the answers to a batch: a link is about 4 KiB with its overhead.
-const ANSWERS: usize = 2 << 20;
-/// A dump that the kernel says was torn is taken anew, up to this often.
-const DUMPS: usize = 20;
+/// Receive buffer size for the replies to one batch. A link message takes about 4 KiB including overhead.
+const RECEIVE_BUFFER_SIZE: usize = 2 << 20;
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting (`NLM_F_DUMP_INTR`).
+const MAX_DUMP_ATTEMPTS: usize = 20;
 
-/// A connection to rtnetlink. It stays in the network namespace that it was opened in.
+/// An rtnetlink socket. It stays bound to the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Rtnl {
     socket: Socket,
@@ -40,7 +40,7 @@ pub struct Rtnl {
     buffer: Vec<u8>,
 }
 
-/// One request, to be acknowledged.
+/// A netlink request that the kernel will acknowledge.
 #[derive(Debug, Clone)]
 pub struct Request {
     content: Content,
@@ -54,18 +54,18 @@ enum Content {
 }
 
 impl Request {
-    /// A request with flags beside NLM_F_REQUEST and NLM_F_ACK, which are added.
+    /// Creates an rtnetlink request. `NLM_F_REQUEST` and `NLM_F_ACK` are added to `flags` automatically.
     pub fn new(message: RouteNetlinkMessage, flags: u16) -> Request {
         Request { content: Content::Route(message), flags }
     }
 
-    /// The same for the socket of IPsec.
+    /// Creates a request for the XFRM (IPsec) socket.
     pub(crate) fn xfrm(message: XfrmMessage, flags: u16) -> Request {
         Request { content: Content::Xfrm(Box::new(message)), flags }
     }
 }
 
-/// Messages of IPsec may hold keys.
+/// Prints only the type of an XFRM message, because its body may contain keys.
 impl fmt::Debug for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -75,13 +75,13 @@ impl fmt::Debug for Content {
     }
 }
 
-/// Why the kernel refused a request.
+/// The error with which the kernel rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{text} (errno {errno})")]
 pub struct Refused {
-    /// The error number (errno(3)), positive.
+    /// The error number (errno(3)), as a positive value.
     pub errno: i32,
-    /// The extended acknowledgement, or the error number's own text.
+    /// The text of the extended acknowledgement, or else the standard description of the errno.
     pub text: String,
 }
 
@@ -95,45 +95,45 @@ impl Refused {
     }
 }
 
-/// One message as the kernel sent it.
+/// An unparsed netlink message from the kernel.
 #[derive(Debug, Clone, Copy)]
 pub struct Message<'a> {
-    /// The message type, RTM_ or NLMSG_.
+    /// The message type, such as an `RTM_*` or `NLMSG_*` constant.
     pub kind: u16,
-    /// NLM_F_ flags.
+    /// The `NLM_F_*` flags.
     pub flags: u16,
     pub(crate) sequence: u32,
-    /// What follows the header.
+    /// The bytes after the netlink header.
     pub payload: &'a [u8],
-    /// Header and payload.
+    /// The header and the payload.
     whole: &'a [u8],
 }
 
 impl Message<'_> {
-    /// The message taken apart.
+    /// Parses the message as an rtnetlink message.
     ///
     /// # Errors
-    /// When it is not what the library knows.
+    /// Fails if the message is malformed or the library does not support it.
     pub fn parse(&self) -> Result<RouteNetlinkMessage, DecodeError> {
         RouteNetlinkMessage::parse_with_param(self.payload, self.kind)
     }
 
-    /// A byte of the payload; 0 behind its end.
+    /// Returns the payload byte at an offset, or 0 if the offset is out of range.
     pub(crate) fn byte(&self, at: usize) -> u8 {
         self.payload.get(at).copied().unwrap_or(0)
     }
 
-    /// Four bytes of the payload; 0 behind its end.
+    /// Returns the native-endian `u32` at a payload offset, or 0 if the offset is out of range.
     pub(crate) fn word(&self, at: usize) -> u32 {
         word(self.payload, at).unwrap_or(0)
     }
 
-    /// The address of the socket whose request this is a consequence of (`nlmsg_pid`).
+    /// Returns the port ID of the socket whose request caused this message (`nlmsg_pid`).
     pub(crate) fn port(&self) -> u32 {
         word(self.whole, 12).unwrap_or(0)
     }
 
-    /// `ifi_index` of a link message.
+    /// Returns the `ifi_index` of a link message.
     pub(crate) fn link_index(&self) -> Option<u32> {
         word(self.payload, 4)
     }
@@ -144,13 +144,13 @@ impl Message<'_> {
 pub struct Dump(Vec<u8>);
 
 impl Dump {
-    /// The messages one by one.
+    /// Returns an iterator over the messages.
     pub fn messages(&self) -> Messages<'_> {
         Messages(&self.0)
     }
 }
 
-/// The messages of a datagram one by one.
+/// An iterator over the netlink messages in a datagram or dump.
 #[derive(Debug)]
 pub struct Messages<'a>(pub(crate) &'a [u8]);
 
@@ -159,52 +159,62 @@ impl<'a> Iterator for Messages<'a> {
 
     fn next(&mut self) -> Option<Message<'a>> {
         let length = word(self.0, 0)? as usize;
-        let kinds = word(self.0, 4)?;
+        let type_and_flags = word(self.0, 4)?;
         let sequence = word(self.0, 8)?;
         let whole = self.0.get(..length)?;
         let payload = whole.get(16..)?;
         self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind: kinds as u16, flags: (kinds >> 16) as u16, sequence, payload, whole })
+        Some(Message {
+            kind: type_and_flags as u16,
+            flags: (type_and_flags >> 16) as u16,
+            sequence,
+            payload,
+            whole,
+        })
     }
 }
 
 impl Rtnl {
-    /// Opens a connection to the calling thread's network namespace.
+    /// Opens a socket in the calling thread's network namespace.
     ///
     /// # Errors
-    /// When the kernel has no rtnetlink.
+    /// Fails if the socket cannot be opened or configured.
     pub fn open() -> Result<Rtnl, KernelError> {
         Rtnl::connect(NETLINK_ROUTE)
     }
 
-    /// Opens a connection to the IPsec of the calling thread's network namespace.
+    /// Opens an XFRM (IPsec) socket in the calling thread's network namespace.
     pub(crate) fn open_xfrm() -> Result<Rtnl, KernelError> {
         Rtnl::connect(NETLINK_XFRM)
     }
 
     fn connect(protocol: isize) -> Result<Rtnl, KernelError> {
         let socket = socket(protocol).map_err(KernelError::Socket)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &ANSWERS).map_err(|e| KernelError::Socket(e.into()))?;
-        // The kernel answers within the send; if an answer is lost for want of memory, this is how we notice.
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+            .map_err(|e| KernelError::Socket(e.into()))?;
+        // The kernel replies during the send call, so this timeout expires only if a reply was dropped for lack of
+        // memory.
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10))
             .map_err(|e| KernelError::Socket(e.into()))?;
         Ok(Rtnl { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
-    /// Opens a connection to another network namespace.
+    /// Opens a socket in another network namespace.
     ///
     /// # Errors
-    /// When the namespace cannot be entered, or its kernel has no rtnetlink.
+    /// Fails like [`Rtnl::open`], or if the namespace cannot be entered.
     pub fn open_in(netns: BorrowedFd<'_>) -> Result<Rtnl, KernelError> {
         netns::run_in(netns, Rtnl::open)?
     }
 
-    /// Sends requests, many in one system call, in order; one that fails does not stop those behind it. Gives an answer for each.
+    /// Sends requests in order, many per system call, and returns one result per request. A failed request does not
+    /// stop later ones.
     pub fn request(&mut self, requests: Vec<Request>) -> Vec<Result<(), Refused>> {
         self.exchange(requests, |_, _| ())
     }
 
-    /// As [`Rtnl::request`]; also hands over what the kernel replied beside the acknowledgement, with the position of the request.
+    /// Sends requests like [`Rtnl::request`], and calls `reply` with the request's position for every reply that is not
+    /// an acknowledgement.
     pub fn exchange(
         &mut self,
         requests: Vec<Request>,
@@ -216,7 +226,7 @@ impl Rtnl {
             let first = self.sequence.wrapping_add(1);
             let mut bytes = Vec::new();
             let mut count = 0;
-            while count < BATCH && bytes.len() < BATCH_BYTES {
+            while count < MAX_BATCH_REQUESTS && bytes.len() < MAX_BATCH_BYTES {
                 let Some(request) = requests.next() else { break };
                 self.append(&mut bytes, request);
                 count += 1;
@@ -229,21 +239,21 @@ impl Rtnl {
         results
     }
 
-    /// Asks for all objects of a kind, as the message describes them.
+    /// Dumps all objects that match `message`.
     ///
     /// # Errors
-    /// When the kernel refuses, or its tables change too fast for a whole picture.
+    /// Fails if the kernel rejects the request, or if concurrent changes interrupt every attempt.
     pub fn dump(&mut self, message: &RouteNetlinkMessage) -> Result<Dump, KernelError> {
-        self.dump_by(&Request::new(message.clone(), NLM_F_DUMP))
+        self.dump_with_retries(&Request::new(message.clone(), NLM_F_DUMP))
     }
 
-    /// The same for the socket of IPsec.
+    /// Dumps XFRM (IPsec) states or policies.
     pub(crate) fn dump_xfrm(&mut self, message: XfrmMessage) -> Result<Dump, KernelError> {
-        self.dump_by(&Request::xfrm(message, NLM_F_DUMP))
+        self.dump_with_retries(&Request::xfrm(message, NLM_F_DUMP))
     }
 
-    fn dump_by(&mut self, request: &Request) -> Result<Dump, KernelError> {
-        for _ in 0..DUMPS {
+    fn dump_with_retries(&mut self, request: &Request) -> Result<Dump, KernelError> {
+        for _ in 0..MAX_DUMP_ATTEMPTS {
             if let Some(dump) = self.try_dump(request.clone())? {
                 return Ok(dump);
             }
@@ -251,21 +261,21 @@ impl Rtnl {
         Err(KernelError::Restless)
     }
 
-    /// None if the tables changed while they were dumped.
+    /// Makes one attempt at a dump. Returns `None` if concurrent changes interrupted it.
     fn try_dump(&mut self, request: Request) -> Result<Option<Dump>, KernelError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, request);
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
         let mut dump = Vec::new();
-        let mut torn = false;
+        let mut interrupted = false;
         loop {
             self.receive().map_err(KernelError::Talk)?;
-            // Of a dump that failed half way, more may come: that has another number.
+            // Skip leftover messages from an earlier dump that failed midway. They have a different sequence number.
             for message in Messages(&self.buffer).filter(|m| m.sequence == self.sequence) {
-                torn |= message.flags & NLM_F_DUMP_INTR != 0;
+                interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
                     return match outcome(&message) {
-                        Ok(()) => Ok((!torn).then_some(Dump(dump))),
+                        Ok(()) => Ok((!interrupted).then_some(Dump(dump))),
                         Err(source) => {
                             Err(KernelError::Refused { action: "dump", object: "table".into(), source })
                         }
@@ -324,7 +334,7 @@ impl Rtnl {
     }
 }
 
-/// A whole message, up to where the next one may begin.
+/// Serializes a message, padded to the four-byte netlink alignment.
 fn serialize(header: NetlinkHeader, message: impl NetlinkSerializable) -> Vec<u8> {
     let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
     message.finalize();
@@ -334,19 +344,20 @@ fn serialize(header: NetlinkHeader, message: impl NetlinkSerializable) -> Vec<u8
     bytes
 }
 
-/// A netlink socket that checks dumps strictly, so that the kernel filters them, and explains refusals.
+/// Opens a netlink socket with extended acknowledgements and strict checking. Strict checking makes the kernel apply
+/// the filters in dump requests.
 pub(crate) fn socket(protocol: isize) -> io::Result<Socket> {
-    let socket = explaining_socket(protocol)?;
+    let socket = ext_ack_socket(protocol)?;
     socket.set_netlink_get_strict_chk(true)?;
     Ok(socket)
 }
 
-/// A netfilter socket that explains refusals.
+/// Opens a netfilter netlink socket with extended acknowledgements.
 pub(crate) fn netfilter_socket() -> io::Result<Socket> {
-    explaining_socket(NETLINK_NETFILTER)
+    ext_ack_socket(NETLINK_NETFILTER)
 }
 
-fn explaining_socket(protocol: isize) -> io::Result<Socket> {
+fn ext_ack_socket(protocol: isize) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.bind_auto()?;
     socket.set_ext_ack(true)?;
@@ -354,7 +365,7 @@ fn explaining_socket(protocol: isize) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Reads one datagram; one that does not fit is an error, as what it told is lost.
+/// Reads one datagram. Fails with EMSGSIZE if it does not fit the buffer, because its content is then lost.
 pub(crate) fn receive(socket: &Socket, buffer: &mut Vec<u8>, flags: i32) -> io::Result<()> {
     loop {
         buffer.clear();
@@ -373,21 +384,21 @@ impl AsFd for Rtnl {
     }
 }
 
-/// What an NLMSG_ERROR or NLMSG_DONE says: both begin with a negative error number or 0.
+/// Returns the result in an NLMSG_ERROR or NLMSG_DONE message. Both start with a negative errno, or 0 for success.
 pub(crate) fn outcome(message: &Message<'_>) -> Result<(), Refused> {
     let errno = (message.word(0) as i32).wrapping_neg();
     if errno <= 0 {
         return Ok(());
     }
     let mut refused = Refused::from_errno(errno);
-    if let Some(text) = explanation(message).filter(|text| !text.is_empty()) {
+    if let Some(text) = ext_ack_text(message).filter(|text| !text.is_empty()) {
         refused.text = text;
     }
     Err(refused)
 }
 
-/// The extended acknowledgement's text (NLMSGERR_ATTR_MSG), which follows the request that it is about.
-fn explanation(message: &Message<'_>) -> Option<String> {
+/// Returns the text of an extended acknowledgement (NLMSGERR_ATTR_MSG), which follows the echoed request.
+fn ext_ack_text(message: &Message<'_>) -> Option<String> {
     const NLMSGERR_ATTR_MSG: u16 = 1;
     if message.flags & NLM_F_ACK_TLVS == 0 {
         return None;

@@ -1,7 +1,8 @@
-//! Kernel settings under `/proc/sys`, and the file that keeps their old values.
+//! Reads, writes and watches sysctls under `/proc/sys`, and saves their original values to a file.
 //!
-//! A container cannot write its own `/proc/sys`, but a mount of the host's `/proc/sys/net`. There, too, files are those of the
-//! network namespace that the calling thread is in (fs/proc/proc_sysctl.c, net/sysctl_net.c, `net_ctl_header_lookup`).
+//! A container cannot write to its own `/proc/sys`, but it can write to a mount of the host's `/proc/sys/net`. Files in
+//! that mount also refer to the calling thread's network namespace (fs/proc/proc_sysctl.c, net/sysctl_net.c,
+//! `net_ctl_header_lookup`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,39 +16,40 @@ use tartan_model::{Family, IfName};
 
 use crate::{NetnsError, Refused, netns};
 
-/// Where the settings are, unless the configuration names another folder.
+/// The default directory of sysctls. The configuration can override it.
 pub const FOLDER: &str = "/proc/sys";
 
-/// The settings of one network namespace.
+/// Reads and writes the sysctls of one network namespace.
 #[derive(Debug)]
 pub(crate) struct Settings {
-    /// The folder that the paths of settings begin in.
+    /// The directory that sysctl paths are relative to.
     folder: PathBuf,
+    /// The file in which original values are saved.
     file: Option<PathBuf>,
-    /// Those that were put into it.
-    kept: BTreeSet<SysctlKey>,
-    /// The file that names the forwarding switches which an agent has turned on in this boot.
+    /// The loopback sysctls whose original values have already been saved.
+    saved_loopback_keys: BTreeSet<SysctlKey>,
+    /// The file that records which forwarding sysctls an agent has enabled since boot.
     forwarding: Option<PathBuf>,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings { folder: FOLDER.into(), file: None, kept: BTreeSet::new(), forwarding: None }
+        Settings { folder: FOLDER.into(), file: None, saved_loopback_keys: BTreeSet::new(), forwarding: None }
     }
 }
 
 impl Settings {
-    /// The same settings below another folder, without a file for old values.
+    /// Creates an instance that uses `folder` instead of `/proc/sys` and has no file for original values yet.
     pub(crate) fn below(folder: PathBuf) -> Settings {
         Settings { folder, ..Settings::default() }
     }
 
-    /// The folder that the paths of settings begin in.
+    /// Returns the directory that sysctl paths are relative to.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Reads settings; those that the kernel does not have are left out.
+    /// Reads sysctls. Any that the kernel lacks are omitted.
     pub(crate) fn read(
         &self,
         netns: Option<BorrowedFd<'_>>,
@@ -60,45 +62,45 @@ impl Settings {
             let value = fs::read_to_string(self.folder.join(key.path())).ok()?.trim().parse().ok()?;
             Some(Sysctl { key: key.clone(), value })
         };
-        inside(netns, || keys.iter().filter_map(read).collect())
+        in_namespace(netns, || keys.iter().filter_map(read).collect())
     }
 
-    /// From now on, the old value of a setting is kept in this file before it is first changed.
+    /// Sets the file in which each sysctl's original value is saved before it is first changed.
     pub(crate) fn save_in(&mut self, file: PathBuf) {
         self.file = Some(file);
-        self.kept.clear();
+        self.saved_loopback_keys.clear();
     }
 
     pub(crate) fn note_forwarding_in(&mut self, file: PathBuf) {
         self.forwarding = Some(file);
     }
 
-    /// The families whose forwarding an agent has switched on in this boot.
-    pub(crate) fn switched_on(&self) -> BTreeSet<Family> {
-        let noted = self.forwarding.as_deref().and_then(|file| old_values(file).ok()).unwrap_or_default();
-        let switches = Family::ALL.into_iter().zip(SWITCHES);
-        switches.filter(|(_, key)| noted.contains_key(&key.path())).map(|(family, _)| family).collect()
+    /// Returns the address families for which an agent has enabled forwarding since boot.
+    pub(crate) fn enabled_forwarding(&self) -> BTreeSet<Family> {
+        let recorded = self.forwarding.as_deref().and_then(|file| old_values(file).ok()).unwrap_or_default();
+        let switches = Family::ALL.into_iter().zip(FORWARDING_SWITCHES);
+        switches.filter(|(_, key)| recorded.contains_key(&key.path())).map(|(family, _)| family).collect()
     }
 
-    /// Removes a family from [`Settings::switched_on`].
-    pub(crate) fn forget_switched_on(&self, family: Family) -> io::Result<()> {
+    /// Removes a family from [`Settings::enabled_forwarding`].
+    pub(crate) fn clear_enabled_forwarding(&self, family: Family) -> io::Result<()> {
         let Some(file) = &self.forwarding else { return Ok(()) };
-        let mut noted = old_values(file)?;
-        for (_, key) in Family::ALL.into_iter().zip(SWITCHES).filter(|(of, _)| *of == family) {
-            noted.remove(&key.path());
+        let mut recorded = old_values(file)?;
+        for (_, key) in Family::ALL.into_iter().zip(FORWARDING_SWITCHES).filter(|(of, _)| *of == family) {
+            recorded.remove(&key.path());
         }
-        tartan_files::replace(file, &serde_json::to_vec(&noted)?, 0o644)
+        tartan_files::replace(file, &serde_json::to_vec(&recorded)?, 0o644)
     }
 
-    /// The value that a setting had before us, if we changed it.
+    /// Returns the saved original value of a sysctl, if Tartan has changed it.
     pub(crate) fn before(&self, key: &SysctlKey) -> Option<u32> {
         let saved = old_values(self.file.as_deref()?).ok()?;
         saved.get(&key.path())?.parse().ok()
     }
 
-    /// Writes one setting, unless it has that value already.
+    /// Writes a sysctl, unless it already has the wanted value.
     pub(crate) fn set(&self, netns: Option<BorrowedFd<'_>>, wanted: &Sysctl) -> Result<(), Refused> {
-        inside(netns, || self.set_here(wanted).map_err(|error| Refused::from_io(&error)))
+        in_namespace(netns, || self.set_here(wanted).map_err(|error| Refused::from_io(&error)))
             .unwrap_or_else(|error| Err(from_netns(&error)))
     }
 
@@ -109,51 +111,52 @@ impl Settings {
         if old.trim() == value {
             return Ok(());
         }
-        // A link of ours had no settings before us; the loopback interface is none of ours.
-        let was_there = wanted.key.on().is_none() || is_of_loopback(&wanted.key);
-        if let Some(file) = self.file.as_ref().filter(|_| was_there) {
-            save(file, wanted.key.path(), old.trim(), &along(&self.folder, &wanted.key, old.trim())?)?;
+        // Links that Tartan created have no original values to restore. The loopback interface does.
+        let predates_tartan = wanted.key.on().is_none() || is_on_loopback(&wanted.key);
+        if let Some(file) = self.file.as_ref().filter(|_| predates_tartan) {
+            save(file, wanted.key.path(), old.trim(), &side_effects(&self.folder, &wanted.key, old.trim())?)?;
         }
-        if let Some(file) = self.forwarding.as_ref().filter(|_| SWITCHES.contains(&wanted.key)) {
+        if let Some(file) = self.forwarding.as_ref().filter(|_| FORWARDING_SWITCHES.contains(&wanted.key)) {
             save(file, wanted.key.path(), old.trim(), &[])?;
         }
         fs::write(&path, value)
     }
 
-    /// Keeps what the settings of the loopback interface were when they were first asked for, also where that is what we
-    /// want: else what somebody writes later, and we undo, would be kept as the value before us.
-    pub(crate) fn keep(&mut self, found: &[Sysctl]) {
+    /// Saves the loopback interface's sysctls when they are first read, even if they already have the wanted values.
+    /// Otherwise, if another process changed one and Tartan reverted it, that process's value would be saved as the
+    /// original.
+    pub(crate) fn save_loopback_values(&mut self, found: &[Sysctl]) {
         let Some(file) = &self.file else { return };
-        for Sysctl { key, value } in found.iter().filter(|found| is_of_loopback(&found.key)) {
-            if self.kept.contains(key) {
+        for Sysctl { key, value } in found.iter().filter(|found| is_on_loopback(&found.key)) {
+            if self.saved_loopback_keys.contains(key) {
                 continue;
             }
             match save(file, key.path(), &value.to_string(), &[]) {
-                Ok(()) => drop(self.kept.insert(key.clone())),
+                Ok(()) => drop(self.saved_loopback_keys.insert(key.clone())),
                 Err(error) => tracing::debug!("cannot keep {}: {error}", key.path()),
             }
         }
     }
 }
 
-fn is_of_loopback(key: &SysctlKey) -> bool {
+fn is_on_loopback(key: &SysctlKey) -> bool {
     key.on().is_some_and(|link| *link == IfName::LOOPBACK)
 }
 
-/// A setting that we changed.
+/// A sysctl that Tartan has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Saved {
-    /// Its path below `/proc/sys`.
+    /// The path relative to `/proc/sys`.
     pub key: String,
-    /// What it was before.
+    /// The original value.
     pub old: String,
-    /// What it is now; None if it is not there any more.
+    /// The current value, or `None` if the sysctl no longer exists.
     pub now: Option<String>,
 }
 
 impl Saved {
-    /// Returns the family whose forwarding depends on this setting. A node that forwards IPv6 needs `accept_ra` to keep its
-    /// default route (ip-sysctl).
+    /// Returns the address family whose forwarding depends on this sysctl. That includes `accept_ra`, which a node that
+    /// forwards IPv6 needs to keep its default route (ip-sysctl).
     pub fn forwards(&self) -> Option<Family> {
         let is_needed =
             ["/ip_forward", "/forwarding", "/accept_ra"].iter().any(|end| self.key.ends_with(end));
@@ -161,11 +164,13 @@ impl Saved {
     }
 }
 
-/// The settings below a folder that an agent changed, by the file that it kept their old values in; none without such a file.
-/// In the order in which they are to be given back: the switches first, because they change others along with them.
+/// Returns the sysctls that an agent has changed, according to its `file` of original values. A missing file counts as
+/// empty.
+///
+/// The list is in restore order: the global forwarding sysctls come first, because writing them changes other sysctls.
 ///
 /// # Errors
-/// When the file cannot be read or makes no sense.
+/// Fails if the file is unreadable or invalid.
 pub fn saved(folder: &Path, file: &Path) -> io::Result<Vec<Saved>> {
     let with_now = |(key, old): (String, String)| {
         let path = path_of(folder, &key).ok_or_else(|| {
@@ -178,19 +183,19 @@ pub fn saved(folder: &Path, file: &Path) -> io::Result<Vec<Saved>> {
         Ok(Saved { key, old, now })
     };
     let mut saved: Vec<Saved> = old_values(file)?.into_iter().map(with_now).collect::<io::Result<_>>()?;
-    let is_switch = |key: &str| SWITCHES.iter().any(|switch| switch.path() == key);
+    let is_switch = |key: &str| FORWARDING_SWITCHES.iter().any(|switch| switch.path() == key);
     saved.sort_by_key(|saved| !is_switch(&saved.key));
     Ok(saved)
 }
 
-/// Gives a setting of the calling thread's network namespace, below a folder, its old value. Tells what it was until now; None where it has
-/// that value already or is gone with its link.
+/// Restores the original value of a sysctl under `folder`, in the calling thread's network namespace. Returns the value
+/// that was replaced, or `None` if the sysctl already had its original value or its link no longer exists.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the key is not a network sysctl, or if the sysctl cannot be read or written.
 pub fn give_back(folder: &Path, saved: &Saved) -> io::Result<Option<String>> {
     let Some(path) = path_of(folder, &saved.key) else { return Err(io::ErrorKind::InvalidInput.into()) };
-    // Not `saved.now`: a switch that was given back since may have changed it.
+    // `saved.now` may be outdated: restoring a global forwarding sysctl may have changed this one.
     let now = match fs::read_to_string(&path) {
         Ok(now) => now.trim().to_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -203,14 +208,16 @@ pub fn give_back(folder: &Path, saved: &Saved) -> io::Result<Option<String>> {
     Ok(Some(now))
 }
 
-/// Writing one of these changes other settings along with it.
-const SWITCHES: [SysctlKey; 2] = [SysctlKey::Ipv4Forward, SysctlKey::Ipv6Forward];
+/// The global forwarding sysctls. Writing one also changes other sysctls.
+const FORWARDING_SWITCHES: [SysctlKey; 2] = [SysctlKey::Ipv4Forward, SysctlKey::Ipv6Forward];
 
-/// The settings of the calling thread's namespace that would not be what they are if a switch were thrown and then set
-/// back to its old value. The kernel sets the forwarding of every link and of links to come to the value of the switch
-/// (net/ipv6/addrconf.c, `addrconf_fixup_forwarding`), and for IPv4 has all links accept redirects only while nothing is
-/// forwarded (net/ipv4/devinet.c, `inet_forward_change`).
-fn along(folder: &Path, switch: &SysctlKey, old: &str) -> io::Result<Vec<(String, String)>> {
+/// Returns the sysctls, with their current values, that would end up different if the global forwarding sysctl `switch`
+/// were changed and then restored to `old`.
+///
+/// The kernel copies the global value to every link and to the default for new links (net/ipv6/addrconf.c,
+/// `addrconf_fixup_forwarding`). For IPv4, it also sets `all/accept_redirects` to the opposite value
+/// (net/ipv4/devinet.c, `inet_forward_change`).
+fn side_effects(folder: &Path, switch: &SysctlKey, old: &str) -> io::Result<Vec<(String, String)>> {
     let links = match switch {
         SysctlKey::Ipv4Forward => "net/ipv4/conf",
         SysctlKey::Ipv6Forward => "net/ipv6/conf",
@@ -218,7 +225,7 @@ fn along(folder: &Path, switch: &SysctlKey, old: &str) -> io::Result<Vec<(String
     };
     let mut settings = Vec::new();
     for link in fs::read_dir(folder.join(links))? {
-        // That of all links is the switch itself.
+        // `all/forwarding` is the global sysctl itself.
         if let Some(link) = link?.file_name().to_str().filter(|link| *link != "all") {
             settings.push((format!("{links}/{link}/forwarding"), old));
         }
@@ -231,32 +238,33 @@ fn along(folder: &Path, switch: &SysctlKey, old: &str) -> io::Result<Vec<(String
     Ok(others.filter(|(_, now, then)| now != then).map(|(key, now, _)| (key, now)).collect())
 }
 
-/// The file of a setting; None for what is none of a network namespace.
+/// Returns the path of a sysctl's file, or `None` if `key` is not a plain path under `net/`.
 fn path_of(folder: &Path, key: &str) -> Option<PathBuf> {
     let mut parts = key.split('/');
-    let whole = parts.next() == Some("net") && parts.all(|part| !matches!(part, "" | "." | ".."));
-    whole.then(|| folder.join(key))
+    let is_valid = parts.next() == Some("net") && parts.all(|part| !matches!(part, "" | "." | ".."));
+    is_valid.then(|| folder.join(key))
 }
 
-/// Tells when somebody writes to the file of a setting (inotify(7)). It does not see writes through another mount of
-/// /proc, and only few settings need it: of the others the kernel tells by netconf notices.
+/// Detects writes to sysctl files with inotify(7). Writes through another mount of /proc are not detected. Few sysctls
+/// need this, because the kernel sends netconf notifications for the others.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     inotify: Option<Inotify>,
-    /// The files are held open: the kernel may forget a name that nobody uses, and the watch with it
+    /// The watched files are kept open. Otherwise the kernel may evict an unused inode, and the watch with it
     /// (fs/proc/proc_sysctl.c, `proc_sys_make_inode`).
     files: BTreeMap<SysctlKey, (WatchDescriptor, File)>,
 }
 
 impl Watch {
-    /// Watches a setting below a folder from now on; without effect on one that is watched already.
+    /// Starts watching a sysctl under `folder`. Does nothing if it is already watched.
     pub(crate) fn add(&mut self, netns: Option<BorrowedFd<'_>>, folder: &Path, key: &SysctlKey) {
         if self.files.contains_key(key) {
             return;
         }
-        match inside(netns, || self.add_here(&folder.join(key.path()), key)) {
+        match in_namespace(netns, || self.add_here(&folder.join(key.path()), key)) {
             Ok(Ok(())) => {}
-            // An account has 128 instances; the slow read is the net below.
+            // A user may have only 128 inotify instances by default. Without a watch, the periodic full read finds the
+            // change.
             Ok(Err(error)) => tracing::debug!("cannot watch {}: {error}", key.path()),
             Err(error) => tracing::debug!("cannot watch {}: {error}", key.path()),
         }
@@ -274,15 +282,16 @@ impl Watch {
         Ok(())
     }
 
-    /// Lets go of a setting whose file is another one now.
+    /// Stops watching a sysctl whose file has been replaced.
     pub(crate) fn forget(&mut self, key: &SysctlKey) {
         if let (Some((watch, _)), Some(inotify)) = (self.files.remove(key), &self.inotify) {
-            // The kernel may have let go of it itself.
+            // The kernel may already have removed the watch.
             let _ = inotify.rm_watch(watch);
         }
     }
 
-    /// The settings that were written to since the last time, all where the kernel lost count; never waits.
+    /// Returns the sysctls written since the last call, or all watched sysctls if the event queue overflowed. Never
+    /// blocks.
     pub(crate) fn drain(&self) -> Vec<SysctlKey> {
         let Some(inotify) = &self.inotify else { return Vec::new() };
         let mut written = Vec::new();
@@ -297,28 +306,32 @@ impl Watch {
         written
     }
 
-    /// Readable when a setting was written to.
+    /// Returns the file descriptor that becomes readable when a watched sysctl is written.
     pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.inotify.as_ref().map(AsFd::as_fd)
     }
 }
 
-/// Files under /proc/sys/net are those of the namespace that the calling thread is in (proc_sys(5)).
-fn inside<T: Send>(netns: Option<BorrowedFd<'_>>, run: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
+/// Runs a function in `netns`, if given. Files under /proc/sys/net refer to the calling thread's namespace
+/// (proc_sys(5)).
+fn in_namespace<T: Send>(
+    netns: Option<BorrowedFd<'_>>,
+    run: impl FnOnce() -> T + Send,
+) -> Result<T, NetnsError> {
     match netns {
         Some(netns) => netns::run_in(netns, run),
         None => Ok(run()),
     }
 }
 
-/// Adds an old value to the file, and those that change along with it, if that setting has none there: the first one is
-/// what was before us.
-fn save(file: &Path, key: String, old: &str, along: &[(String, String)]) -> io::Result<()> {
+/// Saves the original value of a sysctl, and of the sysctls that change with it. Existing entries are never
+/// overwritten, because only the first saved value predates Tartan.
+fn save(file: &Path, key: String, old: &str, side_effects: &[(String, String)]) -> io::Result<()> {
     let mut saved = old_values(file)?;
     if saved.contains_key(&key) {
         return Ok(());
     }
-    for (key, old) in along {
+    for (key, old) in side_effects {
         saved.entry(key.clone()).or_insert_with(|| old.clone());
     }
     saved.insert(key, old.into());
@@ -345,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_settings_of_a_network_namespace_are_given_back() {
+    fn only_network_sysctls_are_restored() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("sysctls.json");
         let saved = |file: &Path| saved(Path::new(FOLDER), file);

@@ -1,4 +1,4 @@
-//! Requests for tables, and for single objects.
+//! Builds rtnetlink requests that dump kernel tables or query single objects.
 
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage;
@@ -23,7 +23,7 @@ pub(crate) fn addresses(family: Family) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetAddress(message)
 }
 
-/// Asks for one address.
+/// Builds a query for one address.
 pub(crate) fn address(link: u32, address: InterfaceAddress) -> Request {
     let mut message = AddressMessage::default();
     message.header.family = wire_family(address.family());
@@ -38,7 +38,7 @@ pub(crate) fn neighbors(family: Family) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetNeighbour(message)
 }
 
-/// The forwarding entries of one device.
+/// Builds a dump request for the FDB entries of one device.
 pub(crate) fn fdb(link: u32) -> RouteNetlinkMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
@@ -46,7 +46,7 @@ pub(crate) fn fdb(link: u32) -> RouteNetlinkMessage {
     RouteNetlinkMessage::GetNeighbour(message)
 }
 
-/// The routes of the main table, of one protocol or all.
+/// Dumps the main routing table, optionally only the routes of one protocol.
 pub(crate) fn dump_routes(
     rtnl: &mut Rtnl,
     family: Family,
@@ -57,7 +57,7 @@ pub(crate) fn dump_routes(
     message.header.table = RouteHeader::RT_TABLE_MAIN;
     message.header.protocol = protocol.unwrap_or_default();
     match rtnl.dump(&RouteNetlinkMessage::GetRoute(message)) {
-        // A namespace that never had a route has no main table.
+        // A namespace that has never had a route has no main table.
         Err(KernelError::Refused { source, .. }) if source.errno == libc::ENOENT => Ok(Dump::default()),
         other => other,
     }

@@ -1,4 +1,4 @@
-//! Which interface carries traffic between nodes, found in what the kernel has.
+//! Detects the uplink, the interface that carries traffic between nodes, from the kernel's links, addresses and routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,14 +18,15 @@ use crate::read::{
 use crate::{KernelError, Rtnl, message, tables};
 
 impl Kernel {
-    /// Looks for the uplink; or tells why no link is as chosen. From then on changes that the choice depends on are told
-    /// of ([`crate::KernelEvents::underlay`]). With `only`, nothing but this address of the link is taken.
+    /// Finds the uplink that matches `choice`, or returns the reason why no link matches. Later changes that affect the
+    /// result are reported in [`crate::KernelEvents::underlay`]. If `only` is given, the uplink must have that address
+    /// and uses no other.
     ///
-    /// The `current` uplink and its addresses stay as long as they work: another default route, or an address that moves
-    /// between machines, must not take a node away from its cluster.
+    /// The `current` uplink and its addresses are kept as long as they work, so that a new default route or a floating
+    /// IP address does not disconnect the node from its cluster.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the kernel's state cannot be read.
     pub fn uplink(
         &mut self,
         choice: &UplinkChoice,
@@ -36,47 +37,48 @@ impl Kernel {
             UplinkChoice::Reaching(address) => Some(*address),
             _ => None,
         };
-        let mut view = View::read(&mut self.requests, &self.links)?;
-        self.resolve_next_hops(&mut view);
+        let mut snapshot = NetworkSnapshot::read(&mut self.requests, &self.links)?;
+        self.resolve_next_hops(&mut snapshot);
         if let Some(current) = current {
-            view.current.clone_from(&current.addresses);
+            snapshot.current.clone_from(&current.addresses);
         }
-        let mut by_default_route = *choice == UplinkChoice::DefaultRoute && !view.defaults.is_empty();
+        let mut by_default_route = *choice == UplinkChoice::DefaultRoute && !snapshot.defaults.is_empty();
         let mut preferred = None;
         let found = match choice {
             UplinkChoice::DefaultRoute => {
-                let best = view.of_default_route();
+                let best = snapshot.by_default_route();
                 let current = current.filter(|current| current.by_default_route);
-                match current.and_then(|current| view.still_works(&current.name)) {
+                match current.and_then(|current| snapshot.still_works(&current.name)) {
                     Some(kept) => {
                         by_default_route = true;
                         let other = best.ok().filter(|best| best.link != kept.link);
-                        preferred = other.and_then(|best| Some(view.link(best.link)?.name.clone()));
+                        preferred = other.and_then(|best| Some(snapshot.link(best.link)?.name.clone()));
                         Ok(kept)
                     }
-                    // The link in use may get an address any moment, as a machine starts.
-                    None if current.is_some_and(|current| view.has(&current.name)) => best,
-                    None => best.or_else(|none| view.only_link().ok_or(none)),
+                    // Do not fall back to another link while the current one exists: during boot it may get its address
+                    // at any moment.
+                    None if current.is_some_and(|current| snapshot.has(&current.name)) => best,
+                    None => best.or_else(|none| snapshot.only_link().ok_or(none)),
                 }
             }
-            UplinkChoice::Named(name) => view.named(name, &self.links),
+            UplinkChoice::Named(name) => snapshot.named(name, &self.links),
             UplinkChoice::Like(pattern) => {
-                view.first(|link| pattern.fits(&link.name)).ok_or(NoUplink::Unlike(pattern.clone()))
+                snapshot.first(|link| pattern.fits(&link.name)).ok_or(NoUplink::Unlike(pattern.clone()))
             }
-            UplinkChoice::Holding(range) => view
-                .first(|link| view.in_range(link.index, range).next().is_some())
-                .map(|found| Found { range: Some(*range), ..found })
+            UplinkChoice::Holding(range) => snapshot
+                .first(|link| snapshot.in_range(link.index, range).next().is_some())
+                .map(|found| Selection { range: Some(*range), ..found })
                 .ok_or(NoUplink::NotIn(*range)),
             UplinkChoice::Reaching(address) => {
-                self.lookup(*address).and_then(|route| view.reaching(*address, &route))
+                self.lookup(*address).and_then(|route| snapshot.reaching(*address, &route))
             }
         };
-        let bridges = view.uplink_bridges(found.as_ref().ok().map(|found| found.link));
+        let bridges = snapshot.uplink_bridges(found.as_ref().ok().map(|found| found.link));
         self.update_docker_host(|host| host.uplink_bridges = bridges);
-        let found = found.and_then(|found| Ok((found.link, view.uplink(&found, only)?)));
+        let found = found.and_then(|found| Ok((found.link, snapshot.uplink(&found, only)?)));
         let Ok((link, mut uplink)) = found else { return Ok(found.map(|(_, uplink)| uplink)) };
         for address in &mut uplink.addresses {
-            *address = self.with_links_prefix(link, *address)?;
+            *address = self.with_on_link_prefix(link, *address)?;
         }
         Ok(Ok(Uplink {
             accepts_routers: uplink.accepts_routers || self.accepts_routers(&uplink.name),
@@ -87,34 +89,34 @@ impl Kernel {
         }))
     }
 
-    /// Finds the links that have one of these routers on a network of theirs.
+    /// Returns the links that have one of these routers in a directly connected subnet.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the addresses cannot be read.
     pub fn router_links(&mut self, routers: &[IpAddr]) -> Result<Vec<RouterLink>, KernelError> {
         let mut found: BTreeMap<u32, Vec<Candidate>> = BTreeMap::new();
         for family in Family::ALL {
             let addresses = self.requests.dump(&tables::addresses(family))?;
             for message in addresses.messages() {
                 let Ok(RouteNetlinkMessage::NewAddress(address)) = message.parse() else { continue };
-                if let Some(one) = candidate(&address)
-                    && one.link != LOOPBACK
-                    && self.links.is_underlay(one.link)
+                if let Some(entry) = candidate(&address)
+                    && entry.link != LOOPBACK
+                    && self.links.is_underlay(entry.link)
                 {
-                    found.entry(one.link).or_default().push(one);
+                    found.entry(entry.link).or_default().push(entry);
                 }
             }
         }
-        let has_router = |one: &Candidate| {
-            let network = one.address.network();
+        let has_router = |entry: &Candidate| {
+            let network = entry.address.network();
             routers.iter().any(|router| network.contains(*router))
         };
         let with_routers = found.into_iter().filter(|(_, addresses)| addresses.iter().any(has_router));
         let links = with_routers.filter_map(|(link, addresses)| {
             let best = |family: &Family| {
-                let of_family = addresses.iter().filter(|one| one.address.family() == *family);
-                let best = of_family.min_by_key(|one| (!has_router(one), one.secondary, one.address));
-                best.map(|one| one.address)
+                let of_family = addresses.iter().filter(|entry| entry.address.family() == *family);
+                let best = of_family.min_by_key(|entry| (!has_router(entry), entry.secondary, entry.address));
+                best.map(|entry| entry.address)
             };
             let name = self.links.name(link)?.clone();
             Some(RouterLink { name, addresses: Family::ALL.iter().filter_map(best).collect() })
@@ -122,23 +124,30 @@ impl Kernel {
         Ok(links.collect())
     }
 
-    /// Finds the links of default routes by nexthop objects, which the kernel may not show with the route
-    /// (ip-sysctl: nexthop_compat_mode), by asking for the way to an address that no network has (RFC 5737, RFC 3849).
-    fn resolve_next_hops(&mut self, view: &mut View) {
-        for (family, metric) in std::mem::take(&mut view.unresolved) {
-            let nowhere: IpAddr = match family {
+    /// Resolves the links of default routes that use nexthop objects, because the kernel may omit the link from such
+    /// routes (ip-sysctl: nexthop_compat_mode). Looks up the route to a documentation address, which no real network
+    /// uses (RFC 5737, RFC 3849).
+    fn resolve_next_hops(&mut self, snapshot: &mut NetworkSnapshot) {
+        for (family, metric) in std::mem::take(&mut snapshot.unresolved) {
+            let probe_address: IpAddr = match family {
                 Family::Ipv4 => Ipv4Addr::new(203, 0, 113, 1).into(),
                 Family::Ipv6 => Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1).into(),
             };
-            if let Some(link) = self.lookup(nowhere).ok().as_ref().and_then(oif) {
-                view.defaults.push(DefaultRoute { family, link, metric, advertised: false, source: None });
+            if let Some(link) = self.lookup(probe_address).ok().as_ref().and_then(oif) {
+                snapshot.defaults.push(DefaultRoute {
+                    family,
+                    link,
+                    metric,
+                    advertised: false,
+                    source: None,
+                });
             }
         }
     }
 
-    /// Gives an address of a single host (DHCPv6, some clouds) the prefix that the kernel reaches by its link without a
-    /// router, if there is one.
-    fn with_links_prefix(
+    /// Widens a /32 or /128 address, as assigned by DHCPv6 and some clouds, to the prefix of the longest on-link route
+    /// that contains it. Other addresses are returned unchanged.
+    fn with_on_link_prefix(
         &mut self,
         link: u32,
         address: InterfaceAddress,
@@ -148,7 +157,7 @@ impl Kernel {
             return Ok(address);
         }
         let routes = tables::dump_routes(&mut self.requests, family, None)?;
-        // Byte 1 is the length of the destination.
+        // Byte 1 of struct rtmsg is the destination prefix length.
         let routes = routes.messages().filter(|message| (1..host).contains(&message.byte(1)));
         let on_link = routes.filter_map(|message| match message.parse() {
             Ok(RouteNetlinkMessage::NewRoute(route)) => {
@@ -167,13 +176,13 @@ impl Kernel {
         Ok(InterfaceAddress::new(address.address(), length).unwrap_or(address))
     }
 
-    /// How the kernel would send to an address.
+    /// Returns the route that the kernel would use for an address.
     fn lookup(&mut self, address: IpAddr) -> Result<RouteMessage, NoUplink> {
-        self.look_up(address, RouteFlags::empty()).ok_or(NoUplink::Unreachable(address))
+        self.get_route(address, RouteFlags::empty()).ok_or(NoUplink::Unreachable(address))
     }
 
-    /// Whether a link takes default routes from advertisements, or did before this node forwarded, which ends it unless
-    /// told otherwise (ip-sysctl: accept_ra).
+    /// Returns true if a link accepts default routes from router advertisements, or did before Tartan enabled
+    /// forwarding. Forwarding disables this unless `accept_ra` is 2 (ip-sysctl: accept_ra).
     fn accepts_routers(&self, link: &IfName) -> bool {
         let netns = self.netns.as_ref().map(AsFd::as_fd);
         let keys = [SysctlKey::AcceptRa(link.clone()), SysctlKey::Ipv6Forward];
@@ -189,7 +198,8 @@ impl Kernel {
 }
 
 impl Kernel {
-    /// Whether the stricter of the settings for the link and for all, as they were before us, is the strict one.
+    /// Returns true if strict reverse path filtering applied to a link before Tartan changed any sysctl. The kernel
+    /// uses the higher of the link's and the global `rp_filter`, and 1 means strict.
     fn is_strict(&self, link: &IfName) -> bool {
         let keys =
             ["all".parse().ok(), Some(link.clone())].into_iter().flatten().map(SysctlKey::UplinkRpFilter);
@@ -201,23 +211,23 @@ impl Kernel {
     }
 }
 
-/// A link, and which of its addresses to take.
+/// The link selected as the uplink, and optionally the range that its address must be in.
 #[derive(Debug, Clone, Copy)]
-struct Found {
+struct Selection {
     link: u32,
     range: Option<Cidr>,
 }
 
-/// All that the choice depends on.
-struct View {
-    /// Those that are up and could be it: short names first, so that `eth2` is before `eth10`.
+/// The links, addresses and default routes from which the uplink is selected.
+struct NetworkSnapshot {
+    /// Candidate links that are up, sorted by name length and then by name, so that `eth2` precedes `eth10`.
     links: Vec<LinkInfo>,
     down: Vec<IfName>,
     addresses: Vec<Candidate>,
     defaults: Vec<DefaultRoute>,
-    /// Default routes whose links the kernel does not name, by family and metric.
+    /// The family and metric of each default route for which the kernel reported no link.
     unresolved: Vec<(Family, u32)>,
-    /// The addresses in use.
+    /// The current uplink's addresses.
     current: Vec<InterfaceAddress>,
 }
 
@@ -233,19 +243,19 @@ struct DefaultRoute {
     link: u32,
     metric: u32,
     advertised: bool,
-    /// The address that the route has packets sent from.
+    /// The route's preferred source address.
     source: Option<IpAddr>,
 }
 
-impl View {
-    fn read(rtnl: &mut Rtnl, ours: &Links) -> Result<View, KernelError> {
+impl NetworkSnapshot {
+    fn read(rtnl: &mut Rtnl, ours: &Links) -> Result<NetworkSnapshot, KernelError> {
         let dump = rtnl.dump(&tables::links())?;
         let links = dump.messages().filter_map(|message| LinkInfo::read(&message));
         let (mut links, down): (Vec<LinkInfo>, Vec<LinkInfo>) =
             links.filter(|link| !ours.is_our_name(&link.name)).partition(|link| link.up);
         links.sort_by_key(|link| (link.name.as_str().len(), link.name.clone()));
         let down = down.into_iter().map(|link| link.name).collect();
-        let mut view = View {
+        let mut snapshot = NetworkSnapshot {
             links,
             down,
             addresses: Vec::new(),
@@ -255,23 +265,23 @@ impl View {
         };
         for family in Family::ALL {
             let addresses = rtnl.dump(&tables::addresses(family))?;
-            view.addresses.extend(addresses.messages().filter_map(|message| match message.parse() {
+            snapshot.addresses.extend(addresses.messages().filter_map(|message| match message.parse() {
                 Ok(RouteNetlinkMessage::NewAddress(address)) => candidate(&address),
                 _ => None,
             }));
             let routes = tables::dump_routes(rtnl, family, None)?;
-            // Byte 1 is the length of the destination: all but default routes are passed over unparsed.
+            // Byte 1 of struct rtmsg is the destination prefix length. Parse only default routes.
             let routes = routes.messages().filter(|message| message.byte(1) == 0);
             for message in routes {
                 if let Ok(RouteNetlinkMessage::NewRoute(route)) = message.parse()
                     && route.header.kind == RouteType::Unicast
                     && let Some((_, metric)) = route_key(&route)
                 {
-                    view.add_default(family, metric, &route);
+                    snapshot.add_default(family, metric, &route);
                 }
             }
         }
-        Ok(view)
+        Ok(snapshot)
     }
 
     /// Adds a default route, once for each of its next hops.
@@ -293,32 +303,32 @@ impl View {
         self.defaults.extend(links.into_iter().map(route));
     }
 
-    fn of_default_route(&self) -> Result<Found, NoUplink> {
+    fn by_default_route(&self) -> Result<Selection, NoUplink> {
         let mut usable: Vec<&DefaultRoute> =
             self.defaults.iter().filter(|route| self.link(route.link).is_some()).collect();
         usable.sort_by_key(|route| (route.family, route.metric));
         let best = usable.first().ok_or(NoUplink::DefaultRoute)?;
-        // Where links have no addresses of their own, the node's is on another, mostly the loopback interface.
+        // If the route's link is unnumbered, the node's address is on another link, usually the loopback interface.
         let elsewhere = |source: IpAddr| {
-            let holder = self.addresses.iter().find(|one| one.address.address() == source)?;
-            Some(Found { link: holder.link, range: Some(Cidr::host(source)) })
+            let owner = self.addresses.iter().find(|entry| entry.address.address() == source)?;
+            Some(Selection { link: owner.link, range: Some(Cidr::host(source)) })
         };
-        let has_address = self.addresses.iter().any(|one| one.link == best.link);
-        let lent = best.source.filter(|_| !has_address).and_then(elsewhere);
-        Ok(lent.unwrap_or_else(|| Found::link(best.link)))
+        let has_address = self.addresses.iter().any(|entry| entry.link == best.link);
+        let borrowed = best.source.filter(|_| !has_address).and_then(elsewhere);
+        Ok(borrowed.unwrap_or_else(|| Selection::link(best.link)))
     }
 
-    /// The only link that has an address, for machines on a network without a way out. Bridges are mostly of this machine's own
-    /// making.
-    fn only_link(&self) -> Option<Found> {
+    /// Returns the link that has an address, if there is exactly one. This is the fallback for machines without a
+    /// default route. Bridges are ignored, because most are local to the machine.
+    fn only_link(&self) -> Option<Selection> {
         let could_be = |link: &&LinkInfo| link.index != LOOPBACK && link.kind != Some(LinkKind::Bridge);
         let has_address = |link: &&LinkInfo| self.addresses.iter().any(|address| address.link == link.index);
         let mut links = self.links.iter().filter(could_be).filter(has_address);
-        links.next().filter(|_| links.next().is_none()).map(|link| Found::link(link.index))
+        links.next().filter(|_| links.next().is_none()).map(|link| Selection::link(link.index))
     }
 
-    /// The bridges that lead to other machines: the uplink, those with a default route, and those with a port that is neither a
-    /// container's (veth) nor a virtual machine's (TAP).
+    /// Returns the bridges that lead to other machines: the uplink itself, bridges with a default route, and bridges
+    /// with a port that is neither a veth (container) nor a TAP device (virtual machine).
     fn uplink_bridges(&self, uplink: Option<u32>) -> BTreeSet<IfName> {
         let with_port =
             self.links.iter().filter(|port| !port.leads_to_guest()).filter_map(|port| port.master);
@@ -327,48 +337,48 @@ impl View {
         links.filter(|link| link.kind == Some(LinkKind::Bridge)).map(|link| link.name.clone()).collect()
     }
 
-    /// The uplink in use, if it is up and still has one of its addresses.
-    fn still_works(&self, name: &IfName) -> Option<Found> {
+    /// Returns the current uplink if it is up and still has one of its addresses.
+    fn still_works(&self, name: &IfName) -> Option<Selection> {
         let link = self.links.iter().find(|link| link.name == *name)?;
-        let is_used = |one: &&Candidate| one.link == link.index && self.is_current(one);
-        self.addresses.iter().find(is_used).map(|one| Found::link(one.link))
+        let is_used = |entry: &&Candidate| entry.link == link.index && self.is_current(entry);
+        self.addresses.iter().find(is_used).map(|entry| Selection::link(entry.link))
     }
 
     fn has(&self, name: &IfName) -> bool {
         self.down.contains(name) || self.links.iter().any(|link| link.name == *name)
     }
 
-    fn is_current(&self, one: &Candidate) -> bool {
-        self.current.iter().any(|current| current.address() == one.address.address())
+    fn is_current(&self, entry: &Candidate) -> bool {
+        self.current.iter().any(|current| current.address() == entry.address.address())
     }
 
-    fn named(&self, name: &IfName, ours: &Links) -> Result<Found, NoUplink> {
+    fn named(&self, name: &IfName, ours: &Links) -> Result<Selection, NoUplink> {
         match self.links.iter().find(|link| link.name == *name) {
-            Some(link) => Ok(Found::link(link.index)),
+            Some(link) => Ok(Selection::link(link.index)),
             None if ours.is_our_name(name) => Err(NoUplink::Ours(name.clone())),
             None if self.down.contains(name) => Err(NoUplink::Down(name.clone())),
             None => Err(NoUplink::Absent(name.clone())),
         }
     }
 
-    /// The first fitting link that has an address.
-    fn first(&self, fits: impl Fn(&LinkInfo) -> bool) -> Option<Found> {
+    /// Returns the first link that matches the predicate and has an address.
+    fn first(&self, fits: impl Fn(&LinkInfo) -> bool) -> Option<Selection> {
         let has_address = |link: &LinkInfo| self.addresses.iter().any(|address| address.link == link.index);
         let mut fitting = self.links.iter().filter(|link| has_address(link) && fits(link));
-        fitting.next().map(|link| Found::link(link.index))
+        fitting.next().map(|link| Selection::link(link.index))
     }
 
-    fn reaching(&self, address: IpAddr, route: &RouteMessage) -> Result<Found, NoUplink> {
+    fn reaching(&self, address: IpAddr, route: &RouteMessage) -> Result<Selection, NoUplink> {
         if route.header.kind == RouteType::Local {
             return Err(NoUplink::Own(address));
         }
         let link = oif(route).filter(|index| self.link(*index).is_some());
         let link = link.ok_or(NoUplink::Unreachable(address))?;
-        let Some(source) = source(route).map(Cidr::host) else { return Ok(Found::link(link)) };
-        // The address may be another link's, mostly the loopback interface's.
-        let links = std::iter::once(link).chain(self.addresses.iter().map(|one| one.link));
-        let holder = links.into_iter().find(|link| self.in_range(*link, &source).next().is_some());
-        Ok(holder.map_or(Found::link(link), |link| Found { link, range: Some(source) }))
+        let Some(source) = source(route).map(Cidr::host) else { return Ok(Selection::link(link)) };
+        // The source address may be on another link, usually the loopback interface.
+        let links = std::iter::once(link).chain(self.addresses.iter().map(|entry| entry.link));
+        let owner = links.into_iter().find(|link| self.in_range(*link, &source).next().is_some());
+        Ok(owner.map_or(Selection::link(link), |link| Selection { link, range: Some(source) }))
     }
 
     fn link(&self, index: u32) -> Option<&LinkInfo> {
@@ -376,11 +386,14 @@ impl View {
     }
 
     fn in_range(&self, link: u32, range: &Cidr) -> impl Iterator<Item = &Candidate> {
-        self.addresses.iter().filter(move |one| one.link == link && range.contains(one.address.address()))
+        self.addresses
+            .iter()
+            .filter(move |entry| entry.link == link && range.contains(entry.address.address()))
     }
 
-    fn uplink(&self, found: &Found, only: Option<IpAddr>) -> Result<Uplink, NoUplink> {
-        // The kernel has no smaller links that carry IP than RFC 791 says.
+    fn uplink(&self, found: &Selection, only: Option<IpAddr>) -> Result<Uplink, NoUplink> {
+        // The MTU conversion below is not expected to fail: a link that carries IP has at least the minimum MTU of
+        // RFC 791.
         let unseen = || NoUplink::Unseen;
         let link = self.link(found.link).ok_or_else(unseen)?;
         let advertised = |route: &DefaultRoute| {
@@ -388,7 +401,7 @@ impl View {
         };
         let addresses: Vec<InterfaceAddress> = match only {
             Some(address) => {
-                self.in_range(link.index, &Cidr::host(address)).map(|one| one.address).take(1).collect()
+                self.in_range(link.index, &Cidr::host(address)).map(|entry| entry.address).take(1).collect()
             }
             None => Family::ALL
                 .iter()
@@ -414,47 +427,50 @@ impl View {
         })
     }
 
-    /// The MTU towards the other nodes. Packets with an address of the loopback interface leave by others: by those of the
-    /// default routes, or by any.
+    /// Returns the MTU towards other nodes. If the uplink is the loopback interface, packets leave through other links,
+    /// so this is the lowest MTU among the links with a default route or, failing that, among all links.
     fn mtu(&self, link: &LinkInfo) -> u32 {
         if link.index != LOOPBACK {
             return link.mtu;
         }
         let others = || self.links.iter().filter(|other| other.index != LOOPBACK);
-        let is_way_out = |other: &&LinkInfo| self.defaults.iter().any(|route| route.link == other.index);
-        let way_out = others().filter(is_way_out).map(|other| other.mtu).min();
-        way_out.or_else(|| others().map(|other| other.mtu).min()).unwrap_or(link.mtu).min(link.mtu)
+        let has_default_route =
+            |other: &&LinkInfo| self.defaults.iter().any(|route| route.link == other.index);
+        let egress_mtu = others().filter(has_default_route).map(|other| other.mtu).min();
+        egress_mtu.or_else(|| others().map(|other| other.mtu).min()).unwrap_or(link.mtu).min(link.mtu)
     }
 
-    /// An address in use comes first, then the one that a default route has packets sent from. An address of a single host
-    /// comes behind one with a prefix: it may be a virtual one, which moves between machines. Then come addresses that last,
-    /// and primary ones; the rest is for the same answer each time: IPv4 in the kernel's order, which is that of their
-    /// making, IPv6 by number.
+    /// Returns a link's best address in a family. In order of priority, it prefers the address in use, the source
+    /// address of a default route, addresses other than /32 or /128 (which may be floating IPs), permanent addresses,
+    /// and primary addresses.
+    ///
+    /// Ties are broken deterministically: IPv4 addresses by the kernel's order, which is creation order, and IPv6
+    /// addresses by value.
     fn best(&self, link: u32, family: Family, range: Option<&Cidr>) -> Option<InterfaceAddress> {
-        let rank = |one: &&Candidate| {
-            let number = match one.address.address() {
+        let rank = |entry: &&Candidate| {
+            let number = match entry.address.address() {
                 IpAddr::V4(_) => 0,
                 IpAddr::V6(v6) => u128::from(v6),
             };
-            let address = one.address.address();
+            let address = entry.address.address();
             let is_source =
                 self.defaults.iter().any(|route| route.link == link && route.source == Some(address));
-            let is_single = one.address.length() == Cidr::host(address).length();
-            (!self.is_current(one), !is_source, is_single, !one.permanent, one.secondary, number)
+            let is_host_address = entry.address.length() == Cidr::host(address).length();
+            (!self.is_current(entry), !is_source, is_host_address, !entry.permanent, entry.secondary, number)
         };
         let wanted = Cidr::everything(family);
         let range = range.filter(|range| range.family() == family).unwrap_or(&wanted);
-        self.in_range(link, range).min_by_key(rank).map(|one| one.address)
+        self.in_range(link, range).min_by_key(rank).map(|entry| entry.address)
     }
 }
 
-impl Found {
-    fn link(link: u32) -> Found {
-        Found { link, range: None }
+impl Selection {
+    fn link(link: u32) -> Selection {
+        Selection { link, range: None }
     }
 }
 
-/// The address that a route has packets sent from.
+/// Returns a route's preferred source address.
 fn source(route: &RouteMessage) -> Option<IpAddr> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::PrefSource(source) => from_route(source),
@@ -462,15 +478,16 @@ fn source(route: &RouteMessage) -> Option<IpAddr> {
     })
 }
 
-/// An address that others may be told to send to: valid everywhere, in use, not about to be given up, and none of ours.
+/// Returns the address if it can be advertised to other nodes: it has global scope, has passed duplicate address
+/// detection, is neither deprecated nor temporary, and was not added by Tartan.
 fn candidate(message: &AddressMessage) -> Option<Candidate> {
     let flags = address_flags(message);
     let address = interface_address(message)?;
-    // For IPv6 this bit says that the address is temporary (IFA_F_TEMPORARY, RFC 8981).
+    // For IPv6, this bit marks a temporary address (IFA_F_TEMPORARY, RFC 8981).
     let secondary = flags.contains(AddressFlags::Secondary);
     let unfit = AddressFlags::Deprecated | AddressFlags::Tentative | AddressFlags::Dadfailed;
     let temporary = secondary && address.family() == Family::Ipv6;
-    let is_ours = message.header.index == LOOPBACK && message.attributes.contains(&message::OURS);
+    let is_ours = message.header.index == LOOPBACK && message.attributes.contains(&message::OWNER_PROTOCOL);
     if message.header.scope != AddressScope::Universe || flags.intersects(unfit) || temporary || is_ours {
         return None;
     }

@@ -1,4 +1,4 @@
-//! What our tunnel devices have sent, and when the way to each peer was last used.
+//! Traffic statistics of Tartan's tunnel devices: packets sent, and when each peer's FDB entry was last used.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use crate::rtnl::Message;
 use crate::wire;
 use crate::{Kernel, KernelError, Request, tables};
 
-/// Ticks of the clock in which the kernel tells ages to programs (USER_HZ), a second.
-const TICKS: u32 = 100;
+/// Clock ticks per second, the unit in which the kernel reports ages to user space.
+const USER_HZ: u32 = 100;
 
-/// When the way to a MAC address was last used to send.
+/// The time since an FDB entry was last used to send a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Used {
-    /// The inner destination.
+    /// The inner destination MAC address.
     pub mac: Mac,
-    /// How long ago.
+    /// The time since the last use.
     pub ago: Duration,
 }
 
 impl Kernel {
-    /// How many packets these devices have sent in all; those that are not there have sent none. One question for each,
-    /// no table is read.
+    /// Returns the total number of packets that these devices have sent. Missing devices count as zero. Queries each
+    /// device individually instead of dumping all links.
     pub fn sent_packets<'a>(&mut self, devices: impl IntoIterator<Item = &'a IfName>) -> u64 {
         let request = |name| Request::new(RouteNetlinkMessage::GetLink(link_by_name(name)), 0);
         let requests: Vec<Request> = devices.into_iter().map(request).collect();
@@ -36,10 +36,10 @@ impl Kernel {
         sent
     }
 
-    /// When the entries of a VXLAN device were last used. Reads the whole table of it.
+    /// Returns when each FDB entry of a VXLAN device was last used. Dumps the device's whole FDB.
     ///
     /// # Errors
-    /// When the kernel does not answer, or there is no such device.
+    /// Fails if the device does not exist or the dump fails.
     pub fn last_used(&mut self, device: &IfName) -> Result<Vec<Used>, KernelError> {
         let index = self.requests.index(device)?;
         let dump = self.requests.dump(&tables::fdb(index))?;
@@ -51,16 +51,16 @@ impl Kernel {
     }
 }
 
-/// Of the fifty things that the kernel tells of a link, each second, this one is looked for (linux/if_link.h,
-/// `struct rtnl_link_stats64`).
+/// Extracts `tx_packets` from a link message (linux/if_link.h, `struct rtnl_link_stats64`). This runs every second, so
+/// it avoids parsing the message's roughly fifty attributes.
 fn tx_packets(link: &Message<'_>) -> Option<u64> {
-    const STATS64: u16 = 23;
-    /// Behind `struct ifinfomsg`.
-    const ATTRIBUTES: usize = 16;
-    /// Behind `rx_packets`.
-    const TX_PACKETS: usize = 8;
-    let stats = wire::find(link.payload.get(ATTRIBUTES..)?, STATS64)?;
-    stats.get(TX_PACKETS..)?.first_chunk().map(|bytes| u64::from_ne_bytes(*bytes))
+    const IFLA_STATS64: u16 = 23;
+    /// Size of `struct ifinfomsg`, which precedes the attributes.
+    const IFINFOMSG_LEN: usize = 16;
+    /// `tx_packets` is the second counter, after `rx_packets`.
+    const TX_PACKETS_OFFSET: usize = 8;
+    let stats = wire::find(link.payload.get(IFINFOMSG_LEN..)?, IFLA_STATS64)?;
+    stats.get(TX_PACKETS_OFFSET..)?.first_chunk().map(|bytes| u64::from_ne_bytes(*bytes))
 }
 
 fn used(attributes: &[NeighbourAttribute]) -> Option<Used> {
@@ -75,5 +75,5 @@ fn used(attributes: &[NeighbourAttribute]) -> Option<Used> {
             _ => {}
         }
     }
-    Some(Used { mac: mac?, ago: Duration::from_secs(1) * ticks? / TICKS })
+    Some(Used { mac: mac?, ago: Duration::from_secs(1) * ticks? / USER_HZ })
 }

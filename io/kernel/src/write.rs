@@ -1,4 +1,4 @@
-//! From steps to the kernel's requests.
+//! Builds the rtnetlink requests that create, change and remove links, addresses, FDB entries and neighbors.
 
 use std::net::IpAddr;
 use std::os::fd::RawFd;
@@ -26,21 +26,22 @@ use crate::wire::octets;
 
 pub(crate) const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
 pub(crate) const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
-/// Hops that an outer packet may take: what the kernel would inherit is the inner packet's, which may be 1.
+/// TTL of outer VXLAN packets. It is fixed because an inherited TTL would be the inner packet's, which may be 1.
 const VXLAN_TTL: u8 = 64;
-/// The time between the first queries for members of groups on a new port of a bridge, in hundredths of a second, and their
-/// number. By default the second one comes after 31 s (net/bridge/br_multicast.c, `br_multicast_send_query`).
+/// Interval (in hundredths of a second) and number of the initial IGMP/MLD queries on a new bridge port. By default,
+/// the second query would come only after 31 s (net/bridge/br_multicast.c, `br_multicast_send_query`).
 const STARTUP_QUERY_INTERVAL: u64 = 500;
 const STARTUP_QUERIES: u32 = 7;
 const NUD_PERMANENT_NOARP: u16 = 0x80 | 0x40;
-/// Of a VXLAN device: frames for many, and those to addresses without an entry.
-const EVERYBODY: Mac = Mac::from_bytes([0; 6]);
+/// The all-zeros MAC address, whose VXLAN FDB entries receive broadcast, multicast and unknown unicast frames.
+const FLOOD_MAC: Mac = Mac::from_bytes([0; 6]);
 
-/// Frames to 01:80:c2:00:00:0X pass no filter of the bridge's, and would teach it any source address
-/// (net/bridge/br_input.c, `br_handle_frame`, `__br_handle_local_finish`).
+/// Disables MAC learning from frames to 01:80:c2:00:00:0X. Such frames bypass the bridge's filters, so they could make
+/// it learn any source address (net/bridge/br_input.c, `br_handle_frame`, `__br_handle_local_finish`).
 const NO_LINK_LOCAL_LEARN: BridgeBooleanOptionFlags = BridgeBooleanOptionFlags::NoLinkLocalLearn;
 
-/// A request, and whether it may be refused: because what it takes away is not there, or for whatever reason.
+/// A request, and which of its errors to ignore: `may_be_absent` ignores "not found" errors, and `may_fail` ignores
+/// all.
 #[derive(Debug)]
 pub(crate) struct PlannedRequest {
     pub(crate) request: Request,
@@ -49,22 +50,24 @@ pub(crate) struct PlannedRequest {
 }
 
 impl PlannedRequest {
-    pub(crate) fn or_not(self) -> PlannedRequest {
+    pub(crate) fn ignore_failure(self) -> PlannedRequest {
         PlannedRequest { may_fail: true, ..self }
     }
 }
 
-pub(crate) fn want(message: Message, flags: u16) -> PlannedRequest {
+pub(crate) fn plan(message: Message, flags: u16) -> PlannedRequest {
     PlannedRequest { request: Request::new(message, flags), may_be_absent: false, may_fail: false }
 }
 
-pub(crate) fn rid(message: Message) -> PlannedRequest {
-    PlannedRequest { may_be_absent: true, ..want(message, 0) }
+pub(crate) fn plan_removal(message: Message) -> PlannedRequest {
+    PlannedRequest { may_be_absent: true, ..plan(message, 0) }
 }
 
-/// Makes a link and marks it. The alias is not taken when a link is made, so it is a request of its own; both go in one
-/// send, which the kernel works off in one system call, so that no signal comes between them. A kernel without IPv6
-/// refuses any setting of it (EAFNOSUPPORT).
+/// Builds the requests that create a link and set the alias that marks it as Tartan's.
+///
+/// The kernel ignores the alias when it creates a link, so that takes a second request. Both go in one send, which the
+/// kernel processes in a single system call, so no signal can come between them. IPv6 options are omitted if `ipv6` is
+/// false, because a kernel without IPv6 rejects them (EAFNOSUPPORT).
 pub(crate) fn create_link(
     link: &Link,
     master: Option<u32>,
@@ -73,7 +76,7 @@ pub(crate) fn create_link(
 ) -> Vec<PlannedRequest> {
     let mut make = link_by_name(&link.name);
     make.attributes.push(LinkAttribute::Address(link.mac.bytes().to_vec()));
-    make.attributes.push(LinkAttribute::Mtu(first_mtu(link)));
+    make.attributes.push(LinkAttribute::Mtu(initial_mtu(link)));
     make.attributes.push(LinkAttribute::LinkInfo(link_info(link, peer)));
     let mut mark = link_by_name(&link.name);
     mark.attributes.push(LinkAttribute::IfAlias(link.alias.to_string()));
@@ -83,36 +86,39 @@ pub(crate) fn create_link(
     let mut finish = link_by_name(&link.name);
     finish.attributes.push(LinkAttribute::Mtu(link.mtu.into()));
     finish.attributes.extend(master.map(LinkAttribute::Controller));
-    // A tunnel that is not isolated yet would pass on what comes by another one.
+    // Keep a tunnel port down until it is isolated. Otherwise the bridge would forward frames from one tunnel to
+    // another.
     let is_tunnel_port = master.is_some() && link.in_segment;
     set_up(&mut finish, link.up && !is_tunnel_port);
-    let mut wishes = vec![
-        want(Message::NewLink(make), CREATE),
-        want(Message::SetLink(mark), 0),
-        want(Message::SetLink(finish), 0),
+    let mut requests = vec![
+        plan(Message::NewLink(make), CREATE),
+        plan(Message::SetLink(mark), 0),
+        plan(Message::SetLink(finish), 0),
     ];
     if master.is_some() && (link.hairpin_nat || link.in_segment) {
-        wishes.push(port(link_by_name(&link.name), link, link.in_segment));
+        requests.push(set_port_options(link_by_name(&link.name), link, link.in_segment));
     }
     if link.up && is_tunnel_port {
         let mut raise = link_by_name(&link.name);
         set_up(&mut raise, true);
-        wishes.push(want(Message::SetLink(raise), 0));
+        requests.push(plan(Message::SetLink(raise), 0));
     }
-    wishes
+    requests
 }
 
 /// Sets a link up.
-pub(crate) fn raise_link(index: u32) -> PlannedRequest {
+pub(crate) fn set_link_up(index: u32) -> PlannedRequest {
     let mut link = link_by_index(index);
     set_up(&mut link, true);
-    want(Message::SetLink(link), 0)
+    plan(Message::SetLink(link), 0)
 }
 
-/// Whether a port may send a frame back by the way that it came, and whether it leads to other nodes, if that changes. A link that
-/// becomes a port does neither (net/bridge/br_if.c, `new_nbp`), and what a port does is only taken of one that is one already
-/// (net/core/rtnetlink.c, `rtnl_changelink`).
-fn port(mut link: LinkMessage, to: &Link, changes_segment: bool) -> PlannedRequest {
+/// Builds the request that sets a bridge port's hairpin mode and, if `changes_segment` is true, its tunnel port
+/// options.
+///
+/// A new port has these options off (net/bridge/br_if.c, `new_nbp`). They need a separate request, because the kernel
+/// accepts port options only for a link that is already a port (net/core/rtnetlink.c, `rtnl_changelink`).
+fn set_port_options(mut link: LinkMessage, to: &Link, changes_segment: bool) -> PlannedRequest {
     let mut options = vec![InfoBridgePort::HairpinMode(to.hairpin_nat)];
     if changes_segment {
         options.extend(message::tunnel_port(to.in_segment));
@@ -120,12 +126,13 @@ fn port(mut link: LinkMessage, to: &Link, changes_segment: bool) -> PlannedReque
     let data = InfoPortData::BridgePort(options);
     let info = vec![LinkInfo::PortKind(InfoPortKind::Bridge), LinkInfo::PortData(data)];
     link.attributes.push(LinkAttribute::LinkInfo(info));
-    want(Message::NewLink(link), 0)
+    plan(Message::NewLink(link), 0)
 }
 
-/// Whether frames of a bridge pass the rules for IP packets, whatever `net.bridge.bridge-nf-call-iptables` says, and whether it asks
-/// its ports which groups they want: on other nodes nobody else does.
-fn bridge(link: &Link) -> [InfoBridge; 5] {
+/// Returns a bridge's options. They control whether bridged frames traverse the IP netfilter hooks regardless of
+/// `net.bridge.bridge-nf-call-iptables`, and whether the bridge acts as multicast querier. A segment that spans nodes
+/// needs the querier on every node, because nothing else queries that node's ports.
+fn bridge_options(link: &Link) -> [InfoBridge; 5] {
     let on = link.hairpin_nat;
     [
         InfoBridge::NfCallIpTables(on),
@@ -136,21 +143,23 @@ fn bridge(link: &Link) -> [InfoBridge; 5] {
     ]
 }
 
-/// Every address on our links is one that we put there.
+/// Disables the automatic IPv6 link-local address, so that Tartan's links have only the addresses that Tartan assigns.
 fn no_automatic_address() -> LinkAttribute {
     let none = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![none])])
 }
 
-/// A link is born with an MTU at which it has IPv6, without which the mark is refused (net/core/rtnetlink.c,
-/// `validate_linkmsg`). A bridge follows the MTU of its ports until its own is *changed* once (net/bridge/br_device.c,
-/// `br_change_mtu`).
-fn first_mtu(link: &Link) -> u32 {
-    let (mtu, least) = (u32::from(link.mtu), u32::from(Mtu::IPV6_MIN));
+/// Returns the MTU to create a link with, before its final MTU is set.
+///
+/// It is at least the IPv6 minimum, or the kernel would reject the IPv6 option in the request that sets the alias
+/// (net/core/rtnetlink.c, `validate_linkmsg`). For a bridge it differs from the final MTU, because a bridge follows its
+/// ports' MTU until its own has been *changed* once (net/bridge/br_device.c, `br_change_mtu`).
+fn initial_mtu(link: &Link) -> u32 {
+    let (mtu, minimum) = (u32::from(link.mtu), u32::from(Mtu::IPV6_MIN));
     match link.kind {
-        LinkKind::Bridge if mtu > least => mtu - 1,
-        LinkKind::Bridge if mtu == least => mtu + 1,
-        LinkKind::Bridge | LinkKind::Vxlan { .. } | LinkKind::Veth | LinkKind::Tun => mtu.max(least),
+        LinkKind::Bridge if mtu > minimum => mtu - 1,
+        LinkKind::Bridge if mtu == minimum => mtu + 1,
+        LinkKind::Bridge | LinkKind::Vxlan { .. } | LinkKind::Veth | LinkKind::Tun => mtu.max(minimum),
     }
 }
 
@@ -159,7 +168,7 @@ fn link_info(link: &Link, peer: Option<RawFd>) -> Vec<LinkInfo> {
         LinkKind::Bridge => {
             let options = BridgeBooleanOptions { value: NO_LINK_LOCAL_LEARN, mask: NO_LINK_LOCAL_LEARN };
             let options = [InfoBridge::MultiBoolOpt(options)].into_iter();
-            let data = InfoData::Bridge(options.chain(bridge(link)).collect());
+            let data = InfoData::Bridge(options.chain(bridge_options(link)).collect());
             vec![LinkInfo::Kind(InfoKind::Bridge), LinkInfo::Data(data)]
         }
         LinkKind::Vxlan { vni, local, port } => {
@@ -199,7 +208,7 @@ fn set_up(link: &mut LinkMessage, up: bool) {
     link.header.change_mask = LinkFlags::Up;
 }
 
-/// Changes what differs; what a link is cannot be changed.
+/// Builds the requests that change the properties that differ between `from` and `to`. The link type cannot be changed.
 pub(crate) fn change_link(index: u32, from: &Link, to: &Link, master: Option<u32>) -> Vec<PlannedRequest> {
     let mut link = link_by_index(index);
     if from.mac != to.mac {
@@ -220,26 +229,26 @@ pub(crate) fn change_link(index: u32, from: &Link, to: &Link, master: Option<u32
     if from.up != to.up {
         set_up(&mut link, to.up);
     }
-    let mut wishes = vec![want(Message::SetLink(link), 0)];
+    let mut requests = vec![plan(Message::SetLink(link), 0)];
     if to.kind == LinkKind::Bridge && (from.hairpin_nat, from.in_segment) != (to.hairpin_nat, to.in_segment) {
         let mut link = link_by_index(index);
-        let data = InfoData::Bridge(bridge(to).into());
+        let data = InfoData::Bridge(bridge_options(to).into());
         let info = vec![LinkInfo::Kind(InfoKind::Bridge), LinkInfo::Data(data)];
         link.attributes.push(LinkAttribute::LinkInfo(info));
-        wishes.push(want(Message::NewLink(link), 0));
+        requests.push(plan(Message::NewLink(link), 0));
     }
-    // A link that changes its bridge begins anew.
-    let is_same = from.master == to.master;
-    let changes_segment = (is_same && from.in_segment) != to.in_segment;
-    if to.master.is_some() && (changes_segment || (is_same && from.hairpin_nat) != to.hairpin_nat) {
-        wishes.push(port(link_by_index(index), to, changes_segment));
+    // Moving a link to another bridge resets its port options.
+    let same_master = from.master == to.master;
+    let changes_segment = (same_master && from.in_segment) != to.in_segment;
+    if to.master.is_some() && (changes_segment || (same_master && from.hairpin_nat) != to.hairpin_nat) {
+        requests.push(set_port_options(link_by_index(index), to, changes_segment));
     }
-    wishes
+    requests
 }
 
-/// Gives a link an ingress qdisc, where classifiers have their place. One of `clsact` would have what leaves by the link pass its
-/// other half too.
-pub(crate) fn give_ingress(index: u32) -> Request {
+/// Builds the request that adds an ingress qdisc, to which BPF classifiers attach. A `clsact` qdisc would also add a
+/// hook to the link's egress path.
+pub(crate) fn add_ingress_qdisc(index: u32) -> Request {
     let mut qdisc = TcMessage::default();
     qdisc.header = TcHeader {
         index: index.cast_signed(),
@@ -251,58 +260,61 @@ pub(crate) fn give_ingress(index: u32) -> Request {
     Request::new(Message::NewQueueDiscipline(qdisc), CREATE)
 }
 
-/// Takes back a link that was made and could not be finished.
-pub(crate) fn unmake_link(name: &IfName) -> Request {
+/// Builds the request that deletes a link whose setup failed after it was created.
+pub(crate) fn undo_create_link(name: &IfName) -> Request {
     Request::new(Message::DelLink(link_by_name(name)), 0)
 }
 
 pub(crate) fn remove_link(index: u32) -> PlannedRequest {
-    rid(Message::DelLink(link_by_index(index)))
+    plan_removal(Message::DelLink(link_by_index(index)))
 }
 
-/// Puts a link into a group, to be removed with it.
+/// Builds the request that moves a link into a link group, for [`remove_group`].
 pub(crate) fn group_link(index: u32, group: u32) -> PlannedRequest {
     let mut link = link_by_index(index);
     link.attributes.push(LinkAttribute::Group(group));
-    PlannedRequest { may_be_absent: true, ..want(Message::SetLink(link), 0) }
+    PlannedRequest { may_be_absent: true, ..plan(Message::SetLink(link), 0) }
 }
 
-/// Removes all links of a group at once: the kernel waits for its readers only once (`rtnl_group_dellink`).
+/// Builds the request that deletes all links in a group. The kernel then waits for RCU only once
+/// (`rtnl_group_dellink`).
 pub(crate) fn remove_group(group: u32) -> PlannedRequest {
     let mut link = LinkMessage::default();
     link.attributes.push(LinkAttribute::Group(group));
-    rid(Message::DelLink(link))
+    plan_removal(Message::DelLink(link))
 }
 
-/// On the loopback interface somebody else's is not taken over.
+/// Builds the request that adds an address. On the loopback interface, it fails if the address already exists, so that
+/// Tartan never takes over another program's address.
 pub(crate) fn put_address(index: u32, row: &Address) -> Vec<PlannedRequest> {
     let mut address = message::address(index, row.address, row.scope);
     if index != LOOPBACK {
-        return vec![want(Message::NewAddress(address), REPLACE)];
+        return vec![plan(Message::NewAddress(address), REPLACE)];
     }
-    address.attributes.push(message::OURS);
-    vec![want(Message::NewAddress(address), CREATE)]
+    address.attributes.push(message::OWNER_PROTOCOL);
+    vec![plan(Message::NewAddress(address), CREATE)]
 }
 
 pub(crate) fn remove_address(index: u32, row: &Address) -> Vec<PlannedRequest> {
-    vec![rid(Message::DelAddress(message::address(index, row.address, row.scope)))]
+    vec![plan_removal(Message::DelAddress(message::address(index, row.address, row.scope)))]
 }
 
 pub(crate) fn put_fdb(index: u32, row: &Fdb) -> Vec<PlannedRequest> {
-    vec![want(Message::NewNeighbour(fdb(index, row.mac, row.dst)), REPLACE)]
+    vec![plan(Message::NewNeighbour(fdb(index, row.mac, row.dst)), REPLACE)]
 }
 
 pub(crate) fn remove_fdb(index: u32, row: &Fdb) -> Vec<PlannedRequest> {
-    vec![rid(Message::DelNeighbour(fdb(index, row.mac, row.dst)))]
+    vec![plan_removal(Message::DelNeighbour(fdb(index, row.mac, row.dst)))]
 }
 
-/// One destination more: a replacement is refused for what goes to many (drivers/net/vxlan, `vxlan_fdb_update_existing`).
+/// Builds the request that adds a flood destination. It appends, because the kernel refuses to replace a flood entry
+/// (drivers/net/vxlan, `vxlan_fdb_update_existing`).
 pub(crate) fn put_flood(index: u32, row: &Flood) -> Vec<PlannedRequest> {
-    vec![want(Message::NewNeighbour(fdb(index, EVERYBODY, row.dst)), NLM_F_CREATE | NLM_F_APPEND)]
+    vec![plan(Message::NewNeighbour(fdb(index, FLOOD_MAC, row.dst)), NLM_F_CREATE | NLM_F_APPEND)]
 }
 
 pub(crate) fn remove_flood(index: u32, row: &Flood) -> Vec<PlannedRequest> {
-    vec![rid(Message::DelNeighbour(fdb(index, EVERYBODY, row.dst)))]
+    vec![plan_removal(Message::DelNeighbour(fdb(index, FLOOD_MAC, row.dst)))]
 }
 
 fn fdb(index: u32, mac: Mac, dst: IpAddr) -> NeighbourMessage {
@@ -313,16 +325,17 @@ fn fdb(index: u32, mac: Mac, dst: IpAddr) -> NeighbourMessage {
     entry
 }
 
-/// Puts a MAC address behind a port of a bridge.
+/// Builds the request that adds a static bridge FDB entry for a MAC address on a port.
 pub(crate) fn put_port_mac(port: u32, row: &PortMac) -> Vec<PlannedRequest> {
-    vec![want(Message::NewNeighbour(port_mac(port, row)), REPLACE)]
+    vec![plan(Message::NewNeighbour(port_mac(port, row)), REPLACE)]
 }
 
 pub(crate) fn remove_port_mac(port: u32, row: &PortMac) -> Vec<PlannedRequest> {
-    vec![rid(Message::DelNeighbour(port_mac(port, row)))]
+    vec![plan_removal(Message::DelNeighbour(port_mac(port, row)))]
 }
 
-/// A permanent entry would make the address the bridge's own (net/bridge/br_fdb.c, `fdb_add_entry`).
+/// Builds a static (NUD_NOARP) bridge FDB entry. A permanent entry would make the address local to the bridge
+/// (net/bridge/br_fdb.c, `fdb_add_entry`).
 fn port_mac(port: u32, row: &PortMac) -> NeighbourMessage {
     let mut entry = forwarding(port, row.mac);
     entry.header.state = NeighbourState::Noarp;
@@ -339,11 +352,11 @@ fn forwarding(index: u32, mac: Mac) -> NeighbourMessage {
 }
 
 pub(crate) fn put_neighbor(index: u32, row: &Neighbor) -> Vec<PlannedRequest> {
-    vec![want(Message::NewNeighbour(neighbor(index, row)), REPLACE)]
+    vec![plan(Message::NewNeighbour(neighbor(index, row)), REPLACE)]
 }
 
 pub(crate) fn remove_neighbor(index: u32, row: &Neighbor) -> Vec<PlannedRequest> {
-    vec![rid(Message::DelNeighbour(neighbor(index, row)))]
+    vec![plan_removal(Message::DelNeighbour(neighbor(index, row)))]
 }
 
 fn neighbor(index: u32, row: &Neighbor) -> NeighbourMessage {
@@ -362,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_without_ipv6_is_not_spoken_to_of_it() {
+    fn ipv6_options_are_omitted_without_ipv6() {
         let link = Link {
             name: "tartan0".parse().unwrap(),
             kind: LinkKind::Bridge,
@@ -377,8 +390,8 @@ mod tests {
             peer: None,
         };
         for ipv6 in [true, false] {
-            let wishes = format!("{:?}", create_link(&link, None, None, ipv6));
-            assert_eq!(wishes.contains("AfSpec"), ipv6, "{wishes}");
+            let requests = format!("{:?}", create_link(&link, None, None, ipv6));
+            assert_eq!(requests.contains("AfSpec"), ipv6, "{requests}");
         }
     }
 }

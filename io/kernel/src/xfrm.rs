@@ -1,6 +1,6 @@
-//! IPsec between nodes: XFRM states and policies that bear our reqid (linux/xfrm.h).
+//! IPsec between nodes: manages the XFRM states and policies that carry Tartan's reqid (linux/xfrm.h).
 //!
-//! What the kernel tells of a state contains its key. Only the fixed part in front of the key is read here.
+//! The kernel's messages about a state include its key. This module parses only the fixed-size part before the key.
 
 mod message;
 
@@ -17,37 +17,37 @@ use netlink_sys::protocols::NETLINK_XFRM;
 use tartan_dataplane::{EspKey, Notice, Row, Step, StepError, XFRM_REQID, XfrmPolicy, XfrmRow, XfrmState};
 use tartan_model::Family;
 
-use crate::apply::Answer;
+use crate::apply::StepResult;
 use crate::events::Listener;
 use crate::{Kernel, KernelError, KernelEvents, Refused, Request, Rtnl, netns, sys};
 
 const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
-/// The SPI of the state that is only made to see whether the kernel takes it.
-const TRIAL_SPI: u32 = XFRM_REQID;
+/// The SPI of the temporary state that tests whether the kernel supports ESP.
+const PROBE_SPI: u32 = XFRM_REQID;
 
-/// Keeps our states and policies in a network namespace.
+/// Manages Tartan's XFRM states and policies in one network namespace.
 #[derive(Debug)]
 pub(crate) struct Xfrm {
     requests: Rtnl,
     listener: Listener,
-    /// Why there is no state from one node to another. Without one a policy would drop all packets between them.
+    /// The error from the last failed attempt to create a state, by source and destination. No policy is created for
+    /// such a pair, because a policy without a state would drop all its packets.
     refused: BTreeMap<(IpAddr, IpAddr), StepError>,
-    /// States were made since the last grace period.
+    /// True if states were created since the last wait for an RCU grace period.
     has_new_states: bool,
 }
 
 impl Kernel {
-    /// Tries whether this kernel can encrypt packets between nodes by IPsec, on an underlay of a family. That loads its
-    /// modules.
+    /// Checks whether the kernel supports ESP on an underlay of this address family. This loads the required modules.
     ///
     /// # Errors
-    /// [`StepError::NoEsp`] says what it lacks.
+    /// Returns [`StepError::NoEsp`], which names the missing feature.
     pub fn check_esp(&mut self, family: Family) -> Result<(), StepError> {
         self.open_xfrm()?.try_esp(family)
     }
 
-    /// Takes a step on a state or a policy.
-    pub(crate) fn apply_xfrm(&mut self, step: &Step) -> Answer {
+    /// Applies a step on an XFRM state or policy, opening the XFRM sockets first if necessary.
+    pub(crate) fn apply_xfrm(&mut self, step: &Step) -> StepResult {
         self.open_xfrm()?.apply(step)
     }
 
@@ -64,17 +64,18 @@ impl Kernel {
 }
 
 impl Xfrm {
-    /// Opens the IPsec of the calling thread's network namespace, which loads the kernel's module for it.
+    /// Opens the XFRM sockets in the calling thread's network namespace, which loads the kernel's XFRM module.
     pub(crate) fn open() -> Result<Xfrm, KernelError> {
-        // Listening begins first, so that nothing is missed.
+        // Subscribe to notifications first, so that no change is missed.
         let listener = Listener::open_on(NETLINK_XFRM, &[XFRMNLGRP_SA, XFRMNLGRP_POLICY])?;
         let requests = Rtnl::open_xfrm()?;
         Ok(Xfrm { requests, listener, refused: BTreeMap::new(), has_new_states: false })
     }
 
-    /// The same if the module is loaded. If it is not, there is nothing of ours.
+    /// Opens the XFRM sockets only if the kernel module is already loaded. Without the module, no states or policies
+    /// can exist.
     pub(crate) fn open_if_loaded() -> Option<Xfrm> {
-        // The kernel has a socket of its own for each netlink protocol that it knows.
+        // The kernel has a socket of its own for each registered netlink protocol.
         let sockets = fs::read_to_string("/proc/thread-self/net/netlink").unwrap_or_default();
         let protocol = NETLINK_XFRM.to_string();
         if !sockets.lines().any(|line| line.split_whitespace().nth(1) == Some(protocol.as_str())) {
@@ -84,7 +85,7 @@ impl Xfrm {
         opened.inspect_err(|error| tracing::debug!("cannot read the kernel's IPsec: {error}")).ok()
     }
 
-    /// Our states and policies. What was told before is forgotten.
+    /// Reads Tartan's states and policies. Pending notifications are discarded.
     pub(crate) fn read(&mut self) -> Result<Vec<Row>, KernelError> {
         self.listener.drain(|_| ());
         self.refused.clear();
@@ -99,43 +100,44 @@ impl Xfrm {
         Ok(rows)
     }
 
-    /// Adds what the kernel told since the last time. It does not tell what a flush has removed.
-    pub(crate) fn hear(&mut self, events: &mut KernelEvents) {
-        let whole = self.listener.drain(|message| match message.kind {
+    /// Adds the notifications since the last call to `events`. A flush does not list the objects that it removed, so it
+    /// counts as lost notifications.
+    pub(crate) fn receive_events(&mut self, events: &mut KernelEvents) {
+        let is_complete = self.listener.drain(|message| match message.kind {
             XFRM_MSG_FLUSHSA | XFRM_MSG_FLUSHPOLICY => events.lost = true,
             _ => events.rows.extend(message::notice(&message)),
         });
-        events.lost |= !whole;
+        events.lost |= !is_complete;
     }
 
-    /// Takes a step on a state or a policy.
-    pub(crate) fn apply(&mut self, step: &Step) -> Answer {
+    /// Applies a step on a state or a policy.
+    pub(crate) fn apply(&mut self, step: &Step) -> StepResult {
         match step {
             Step::Create { row: Row::Xfrm(row) } => self.create(row),
             Step::Change { from: Row::Xfrm(from), to: Row::Xfrm(to) } => {
-                self.remove(from).map_err(other)?;
+                self.remove(from).map_err(kernel_error)?;
                 self.create(to)
             }
-            Step::Remove { row: Row::Xfrm(row) } => self.remove(row).map_err(other),
+            Step::Remove { row: Row::Xfrm(row) } => self.remove(row).map_err(kernel_error),
             _ => Ok(()),
         }
     }
 
-    /// Tries whether the kernel can encrypt packets of a family: makes a state that nothing uses, and removes it.
-    pub(crate) fn try_esp(&mut self, family: Family) -> Answer {
-        let own = match family {
+    /// Tests ESP support for an address family by creating and removing an unused state.
+    pub(crate) fn try_esp(&mut self, family: Family) -> StepResult {
+        let loopback = match family {
             Family::Ipv4 => IpAddr::V4(Ipv4Addr::LOCALHOST),
             Family::Ipv6 => IpAddr::V6(Ipv6Addr::LOCALHOST),
         };
         let key = Some(EspKey::new([0; 36]));
-        let state = XfrmState { source: own, destination: own, spi: TRIAL_SPI, key };
+        let state = XfrmState { source: loopback, destination: loopback, spi: PROBE_SPI, key };
         match self.create_state(&state) {
-            Ok(()) | Err(StepError::Exists) => self.remove(&XfrmRow::State(state)).map_err(other),
+            Ok(()) | Err(StepError::Exists) => self.remove(&XfrmRow::State(state)).map_err(kernel_error),
             refused => refused,
         }
     }
 
-    fn create(&mut self, row: &XfrmRow) -> Answer {
+    fn create(&mut self, row: &XfrmRow) -> StepResult {
         match row {
             XfrmRow::State(state) => {
                 let answer = self.create_state(state);
@@ -158,34 +160,37 @@ impl Xfrm {
         }
     }
 
-    fn create_policy(&mut self, policy: &XfrmPolicy) -> Answer {
-        self.ask(message::new_policy(policy), CREATE).map_err(|refused| match refused.errno {
+    fn create_policy(&mut self, policy: &XfrmPolicy) -> StepResult {
+        self.request(message::new_policy(policy), CREATE).map_err(|refused| match refused.errno {
             libc::EEXIST => StepError::SameXfrmPolicy,
-            _ => other(refused),
+            _ => kernel_error(refused),
         })
     }
 
-    fn create_state(&mut self, state: &XfrmState) -> Answer {
-        let key = state.key.as_ref().ok_or_else(|| other(Refused::from_errno(libc::ENOKEY)))?;
-        self.ask(message::new_state(state, key), CREATE).map_err(|refused| match refused.errno {
+    fn create_state(&mut self, state: &XfrmState) -> StepResult {
+        let key = state.key.as_ref().ok_or_else(|| kernel_error(Refused::from_errno(libc::ENOKEY)))?;
+        self.request(message::new_state(state, key), CREATE).map_err(|refused| match refused.errno {
             libc::EEXIST => StepError::Exists,
-            // No ESP for this family, no such cipher, and no implementation of it.
+            // These mean, in order: no ESP for this family, unknown cipher, and no implementation of the cipher.
             libc::EPROTONOSUPPORT | libc::ENOSYS | libc::ENOENT => StepError::NoEsp { lacks: refused.text },
-            _ => other(refused),
+            _ => kernel_error(refused),
         })
     }
 
-    /// Removes a state or a policy. What is gone already counts as removed.
+    /// Removes a state or a policy. One that is already gone counts as removed.
     pub(crate) fn remove(&mut self, row: &XfrmRow) -> Result<(), Refused> {
         let answer = match row {
             XfrmRow::State(state) => {
-                // A packet that found the old state before there was a new one is still encrypted by it.
+                // Packets in flight may have looked up the old state before its replacement existed, so let them
+                // finish.
                 if mem::take(&mut self.has_new_states) {
                     sys::wait_rcu_grace_period();
                 }
-                self.ask(message::delete_state(state), 0)
+                self.request(message::delete_state(state), 0)
             }
-            XfrmRow::Policy(policy) if self.is_ours(policy) => self.ask(message::delete_policy(policy), 0),
+            XfrmRow::Policy(policy) if self.is_ours(policy) => {
+                self.request(message::delete_policy(policy), 0)
+            }
             XfrmRow::Policy(_) => Ok(()),
         };
         answer.or_else(|refused| match refused.errno {
@@ -194,7 +199,8 @@ impl Xfrm {
         })
     }
 
-    /// Another program may have put its own in the place of ours, and policies are removed by their selector.
+    /// Returns true if the policy with this selector belongs to Tartan. Policies are deleted by selector, and another
+    /// program may have replaced Tartan's policy with its own.
     fn is_ours(&mut self, policy: &XfrmPolicy) -> bool {
         let mut is_ours = false;
         self.requests.exchange(vec![Request::xfrm(message::get_policy(policy), 0)], |_, reply| {
@@ -203,7 +209,7 @@ impl Xfrm {
         is_ours
     }
 
-    fn ask(&mut self, message: XfrmMessage, flags: u16) -> Result<(), Refused> {
+    fn request(&mut self, message: XfrmMessage, flags: u16) -> Result<(), Refused> {
         self.requests.request(vec![Request::xfrm(message, flags)]).pop().unwrap_or(Ok(()))
     }
 }
@@ -222,6 +228,6 @@ fn no_xfrm(error: KernelError) -> StepError {
     StepError::NoEsp { lacks }
 }
 
-fn other(refused: Refused) -> StepError {
+fn kernel_error(refused: Refused) -> StepError {
     StepError::Kernel { errno: refused.errno, text: refused.text }
 }

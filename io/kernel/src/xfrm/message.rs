@@ -1,4 +1,4 @@
-//! States and policies as the kernel's messages (linux/xfrm.h), and back.
+//! Converts IPsec states and policies to and from XFRM netlink messages (linux/xfrm.h).
 
 use std::net::IpAddr;
 
@@ -14,17 +14,19 @@ use tartan_dataplane::{EspKey, Key, Notice, Row, XFRM_REQID, XfrmKey, XfrmPolicy
 use crate::Message;
 use crate::wire;
 
-/// AES-GCM as ESP uses it (RFC 4106), by the kernel's name.
+/// The kernel's name for AES-GCM in ESP (RFC 4106).
 const CIPHER: &[u8] = b"rfc4106(gcm(aes))";
-/// Bits of the key with its salt, and of the tag behind each packet.
+/// Length of the key including its salt, and of each packet's authentication tag.
 const KEY_BITS: u32 = 288;
 const TAG_BITS: u32 = 128;
-/// The kernel's largest replay window in packets (XFRMA_REPLAY_ESN_MAX): the queues of a network card reorder packets.
+/// The kernel's maximum replay window, in packets (XFRMA_REPLAY_ESN_MAX). Multiqueue network cards reorder packets, so
+/// the window must be large.
 const REPLAY_WINDOW: u32 = 4096;
-/// The rank among policies of others for the same packets: the lowest goes first.
+/// Priority relative to other programs' policies that match the same packets. The lowest value wins.
 const PRIORITY: u32 = 1000;
 
-/// Creates a state. It has no lifetime: the agent replaces it in time, and a state that ends by itself costs packets.
+/// Builds the message that creates a state. The state never expires: the agent replaces it in time, and an expiry would
+/// cause packet loss.
 pub(super) fn new_state(state: &XfrmState, key: &EspKey) -> XfrmMessage {
     let mut message = state::ModifyMessage::default();
     let info = &mut message.user_sa_info;
@@ -45,7 +47,7 @@ pub(super) fn new_state(state: &XfrmState, key: &EspKey) -> XfrmMessage {
     XfrmMessage::AddSa(message)
 }
 
-/// Removes a state.
+/// Builds the message that deletes a state.
 pub(super) fn delete_state(state: &XfrmState) -> XfrmMessage {
     let mut message = state::DelGetMessage::default();
     let id = &mut message.user_sa_id;
@@ -55,7 +57,8 @@ pub(super) fn delete_state(state: &XfrmState) -> XfrmMessage {
     XfrmMessage::DeleteSa(message)
 }
 
-/// Creates a policy. Its packets are encrypted by whichever state between the same nodes is the newest.
+/// Builds the message that creates a policy. The kernel encrypts matching packets with the newest state between the two
+/// nodes.
 pub(super) fn new_policy(policy: &XfrmPolicy) -> XfrmMessage {
     let mut message = policy::ModifyMessage::default();
     let info = &mut message.user_policy_info;
@@ -72,12 +75,12 @@ pub(super) fn new_policy(policy: &XfrmPolicy) -> XfrmMessage {
     XfrmMessage::AddPolicy(message)
 }
 
-/// Asks for the policy with this selector, whosever it is.
+/// Builds a query for the policy with this selector, regardless of who created it.
 pub(super) fn get_policy(policy: &XfrmPolicy) -> XfrmMessage {
     XfrmMessage::GetPolicy(by_selector(policy))
 }
 
-/// Removes the policy with this selector.
+/// Builds the message that deletes the policy with this selector.
 pub(super) fn delete_policy(policy: &XfrmPolicy) -> XfrmMessage {
     XfrmMessage::DeletePolicy(by_selector(policy))
 }
@@ -99,7 +102,8 @@ fn selector(policy: &XfrmPolicy) -> Selector {
     selector
 }
 
-/// What a message says of a state or policy: ours is there, or nothing of ours has its key.
+/// Decodes a message about a state or policy. The result is `Notice::Is` if the object exists and belongs to Tartan,
+/// and `Notice::Gone` if it was deleted or belongs to another program.
 pub(super) fn notice(message: &Message<'_>) -> Option<Notice> {
     let payload = message.payload;
     match message.kind {
@@ -107,9 +111,9 @@ pub(super) fn notice(message: &Message<'_>) -> Option<Notice> {
             let info = UserSaInfo::parse(payload).ok()?;
             let [source, destination] = [info.saddr, info.id.daddr].map(|end| address(info.family, &end));
             let state = XfrmState { source, destination, spi: info.id.spi, key: None };
-            // Without an SPI it only stands for keys that somebody has been asked for (`xfrm_state_find`).
+            // A state without an SPI is only a placeholder for keys requested from a key manager (`xfrm_state_find`).
             let is_esp = info.id.proto == IPPROTO_ESP && info.id.spi != 0;
-            is_esp.then(|| is(XfrmRow::State(state), info.reqid))
+            is_esp.then(|| ownership_notice(XfrmRow::State(state), info.reqid))
         }
         XFRM_MSG_DELSA => {
             let id = UserSaId::parse(payload).ok()?;
@@ -120,7 +124,10 @@ pub(super) fn notice(message: &Message<'_>) -> Option<Notice> {
             let attributes = payload.get(XFRM_USER_POLICY_INFO_LEN..)?;
             let policy = udp_policy(payload, attributes)?;
             let template = wire::find(attributes, XFRMA_TMPL).map(UserTemplate::parse);
-            Some(is(XfrmRow::Policy(policy), template.and_then(Result::ok).map_or(0, |one| one.reqid)))
+            Some(ownership_notice(
+                XfrmRow::Policy(policy),
+                template.and_then(Result::ok).map_or(0, |one| one.reqid),
+            ))
         }
         XFRM_MSG_DELPOLICY => {
             let attributes = payload.get(XFRM_USER_POLICY_ID_LEN..)?;
@@ -131,11 +138,12 @@ pub(super) fn notice(message: &Message<'_>) -> Option<Notice> {
     }
 }
 
-fn is(row: XfrmRow, reqid: u32) -> Notice {
+fn ownership_notice(row: XfrmRow, reqid: u32) -> Notice {
     if reqid == XFRM_REQID { Notice::Is(Row::Xfrm(row)) } else { Notice::Gone(Key::Xfrm(row.key())) }
 }
 
-/// A policy, if one of ours could have its selector. Those with a mark or for an XFRM interface stand beside ours.
+/// Parses a policy if its selector has the form that Tartan uses. Policies with a mark or an XFRM interface ID are
+/// skipped, because they coexist with Tartan's.
 fn udp_policy(info: &[u8], attributes: &[u8]) -> Option<XfrmPolicy> {
     let UserPolicyInfo { selector: found, direction, .. } = UserPolicyInfo::parse(info).ok()?;
     let policy = XfrmPolicy {
@@ -143,8 +151,8 @@ fn udp_policy(info: &[u8], attributes: &[u8]) -> Option<XfrmPolicy> {
         destination: address(found.family, &found.daddr),
         port: found.dport,
     };
-    let is_beside = [XFRMA_MARK, XFRMA_IF_ID].iter().any(|kind| wire::find(attributes, *kind).is_some());
-    (direction == XFRM_POLICY_OUT && found == selector(&policy) && !is_beside).then_some(policy)
+    let is_distinct = [XFRMA_MARK, XFRMA_IF_ID].iter().any(|kind| wire::find(attributes, *kind).is_some());
+    (direction == XFRM_POLICY_OUT && found == selector(&policy) && !is_distinct).then_some(policy)
 }
 
 fn address(family: u16, address: &Address) -> IpAddr {
@@ -158,8 +166,8 @@ mod tests {
     use super::*;
     use crate::rtnl::Messages;
 
-    /// The notice that a message would be if the kernel sent it.
-    fn told(message: &XfrmMessage) -> Option<Notice> {
+    /// Serializes a message and decodes it as if the kernel had sent it.
+    fn decode(message: &XfrmMessage) -> Option<Notice> {
         let mut payload = vec![0; NetlinkSerializable::buffer_len(message)];
         message.serialize(&mut payload);
         let length = u32::try_from(16 + payload.len()).unwrap();
@@ -179,35 +187,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_without_its_key() {
+    fn states_and_policies_round_trip_without_the_key() {
         for policy in policies() {
             let XfrmPolicy { source, destination, .. } = policy;
             let state = XfrmState { source, destination, spi: 0x0102_0304, key: None };
             let key = EspKey::new([7; 36]);
-            let found = told(&new_state(&state, &key));
+            let found = decode(&new_state(&state, &key));
             assert_eq!(found, Some(Notice::Is(Row::Xfrm(XfrmRow::State(state)))));
-            assert_eq!(told(&new_policy(&policy)), Some(Notice::Is(Row::Xfrm(XfrmRow::Policy(policy)))));
+            assert_eq!(decode(&new_policy(&policy)), Some(Notice::Is(Row::Xfrm(XfrmRow::Policy(policy)))));
         }
     }
 
     #[test]
-    fn what_others_have_is_not_ours() {
+    fn foreign_policies_are_not_reported_as_owned() {
         for policy in policies() {
             let XfrmMessage::AddPolicy(ours) = new_policy(&policy) else { unreachable!() };
             let gone = Some(Notice::Gone(Key::Xfrm(XfrmRow::Policy(policy).key())));
-            // Of another program, with the same selector.
+            // Another program's policy with the same selector.
             let mut theirs = ours.clone();
             theirs.nlas.clear();
-            assert_eq!(told(&XfrmMessage::AddPolicy(theirs)), gone);
-            // With a mark, with another direction, and for all ports: such policies stand beside ours.
-            let mut marked = ours.clone();
-            marked.nlas.push(XfrmAttrs::IfId(1));
+            assert_eq!(decode(&XfrmMessage::AddPolicy(theirs)), gone);
+            // Policies for an XFRM interface, for the other direction or for all ports coexist with Tartan's and are
+            // ignored.
+            let mut on_interface = ours.clone();
+            on_interface.nlas.push(XfrmAttrs::IfId(1));
             let mut inbound = ours.clone();
             inbound.user_policy_info.direction = 0;
             let mut wide = ours;
             wide.user_policy_info.selector.dport_mask = 0;
-            for policy in [marked, inbound, wide] {
-                assert_eq!(told(&XfrmMessage::AddPolicy(policy)), None);
+            for policy in [on_interface, inbound, wide] {
+                assert_eq!(decode(&XfrmMessage::AddPolicy(policy)), None);
             }
         }
     }

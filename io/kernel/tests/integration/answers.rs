@@ -1,4 +1,4 @@
-//! What the kernel's refusals become, and that what is not ours is left alone.
+//! Tests how kernel errors map to step errors, and that objects owned by other programs are left alone.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -19,7 +19,7 @@ fn answer(scratch: &Scratch, before: &[Step], step: Step) -> Result<(), StepErro
 }
 
 #[test]
-fn exists() {
+fn creating_a_duplicate_fails_with_exists() {
     let device = create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")));
     let bridge = create(Row::Link(bridge("tartan0")));
     let route = create(Row::Route(onto("10.9.0.0/24", "tartan0")));
@@ -37,7 +37,7 @@ fn exists() {
 }
 
 #[test]
-fn no_link() {
+fn missing_link_fails_with_no_link() {
     let bridge = create(Row::Link(bridge("tartan0")));
     let port = Link { master: Some(ifname("tartan0")), ..vxlan("tartan.1", 1, "192.0.2.1") };
     let no_bridge = Link { master: Some(ifname("tartan.2")), ..port.clone() };
@@ -63,7 +63,7 @@ fn no_link() {
 }
 
 #[test]
-fn not_ready() {
+fn unusable_route_fails_with_not_ready() {
     let down = create(Row::Link(Link { up: false, ..bridge("tartan0") }));
     let up = create(Row::Link(bridge("tartan0")));
     for (dst, source, own) in [("10.9.0.0/24", "10.1.0.1", "10.1.0.2"), ("fd09::/64", "fd01::1", "fd01::2")] {
@@ -80,7 +80,7 @@ fn not_ready() {
 }
 
 #[test]
-fn gone_and_no_namespace() {
+fn missing_link_or_namespace_is_reported() {
     let from = bridge("tartan0");
     let step = change(&Row::Link(from.clone()), &Row::Link(Link { up: false, ..from }));
     assert_eq!(answer(&Scratch::new(), &[], step), Err(StepError::Gone));
@@ -92,24 +92,24 @@ fn gone_and_no_namespace() {
 }
 
 #[test]
-fn any_other_refusal_has_the_kernels_words() {
+fn other_errors_keep_the_kernel_message() {
     let device = create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")));
     let other_family = create(fdb("tartan.1", "02:00:00:00:00:02", "2001:db8::2"));
     let Err(StepError::Kernel { errno, text }) = answer(&Scratch::new(), &[device], other_family) else {
-        panic!("taken")
+        panic!("expected a kernel error")
     };
     assert_eq!((errno, text.as_str()), (libc::EAFNOSUPPORT, "Address family not supported by protocol"));
     let inner = create(Row::Link(Link { master: Some(ifname("tartan0")), ..bridge("tartan1") }));
     let Err(StepError::Kernel { errno, text }) =
         answer(&Scratch::new(), &[create(Row::Link(bridge("tartan0")))], inner)
     else {
-        panic!("taken")
+        panic!("expected a kernel error")
     };
     assert_eq!((errno, text.as_str()), (libc::ELOOP, "Can not enslave a bridge to a bridge"));
 }
 
 #[test]
-fn one_failure_stops_nothing_behind_it() {
+fn failed_step_does_not_stop_later_steps() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut steps = vec![create(Row::Link(bridge("tartan0")))];
@@ -125,7 +125,7 @@ fn one_failure_stops_nothing_behind_it() {
 }
 
 #[test]
-fn foreign_links_are_not_ours() {
+fn foreign_links_are_not_read_or_removed() {
     let (node, other) = (Scratch::new(), Scratch::new());
     let mut rtnl = node.rtnl();
     let mtu = 1500.try_into().unwrap();
@@ -144,7 +144,7 @@ fn foreign_links_are_not_ours() {
 }
 
 #[test]
-fn foreign_routes_are_not_ours() {
+fn foreign_routes_are_not_removed_or_replaced() {
     for dst in ["10.9.0.0/24", "fd09::/64"] {
         let node = Scratch::new();
         let mut kernel = node.kernel();
@@ -160,9 +160,9 @@ fn foreign_routes_are_not_ours() {
     }
 }
 
-/// In IPv6, routes of several protocols stand side by side.
+/// IPv6 allows routes of different protocols to share a destination and metric.
 #[test]
-fn a_changed_route_is_never_a_foreign_one() {
+fn changing_an_ipv6_route_never_replaces_a_foreign_one() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let from = onto("fd09::/64", "tartan0");

@@ -1,4 +1,4 @@
-//! Scratch namespaces, and short ways to write rows.
+//! Test helpers: temporary network namespaces and short constructors for rows and steps.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,9 +10,9 @@ use tartan_dataplane::{
 use tartan_kernel::{Kernel, Marks, Rtnl, netns};
 use tartan_model::{Family, IfName};
 
-static NUMBER: AtomicU32 = AtomicU32::new(0);
+static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
-/// A namespace that goes with its guard, also when a test panics.
+/// A temporary network namespace that is removed on drop, even if the test panics.
 pub(crate) struct Scratch {
     pub(crate) name: String,
     pub(crate) netns: OwnedFd,
@@ -20,7 +20,7 @@ pub(crate) struct Scratch {
 
 impl Scratch {
     pub(crate) fn new() -> Scratch {
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("tartan-test-kernel-{}-{number}", std::process::id());
         let netns = netns::create(&name).expect("these tests make network namespaces: run them as root");
         let scratch = Scratch { name, netns };
@@ -51,7 +51,7 @@ impl Drop for Scratch {
     }
 }
 
-/// What a command prints there; it must succeed.
+/// Runs a command in a namespace, asserts that it succeeds, and returns its standard output.
 pub(crate) fn on(scratch: &Scratch, command: &[&str]) -> String {
     let output = std::process::Command::new("ip")
         .args(["netns", "exec", &scratch.name])
@@ -150,7 +150,7 @@ pub(crate) fn change(from: &Row, to: &Row) -> Step {
     Step::Change { from: from.clone(), to: to.clone() }
 }
 
-/// Takes steps, all of which must succeed.
+/// Applies steps and asserts that all of them succeed.
 pub(crate) fn done(kernel: &mut Kernel, steps: &[Step]) {
     for (step, answer) in steps.iter().zip(kernel.apply(steps)) {
         assert_eq!(answer, Ok(()), "{step}");
@@ -161,7 +161,7 @@ pub(crate) fn rows(kernel: &mut Kernel) -> Vec<Row> {
     kernel.read(&[]).unwrap().rows.iter().cloned().collect()
 }
 
-/// The row as it is read back.
+/// Returns a row as the kernel reports it, which is without a veth link's peer.
 pub(crate) fn seen(row: &Row) -> Row {
     match row {
         Row::Link(link) => Row::Link(Link { peer: None, ..link.clone() }),
@@ -169,7 +169,7 @@ pub(crate) fn seen(row: &Row) -> Row {
     }
 }
 
-/// The host as notices alone would have it.
+/// Polls the pending events, applies them to `host`, and returns them.
 pub(crate) fn follow(kernel: &mut Kernel, host: &mut KernelState) -> tartan_kernel::KernelEvents {
     let notices = kernel.poll_events();
     for notice in notices.rows.clone() {

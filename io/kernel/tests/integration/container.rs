@@ -1,4 +1,4 @@
-//! Settings as an agent in a container writes them: its own /proc/sys is read-only.
+//! Tests writing sysctls from a container, whose own /proc/sys is read-only.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,8 @@ use crate::common::*;
 
 const FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Gives the calling thread mounts of its own as a container has them, with the host's /proc/sys/net at this place.
+/// Moves the calling thread into a container-like mount namespace, with a read-only /proc/sys and the host's
+/// /proc/sys/net mounted at `net`.
 fn enter_container(net: &Path) {
     let bind = |from: &Path, to: &Path, flags| {
         mount(Some(from), to, None::<&str>, MsFlags::MS_BIND | flags, None::<&str>)
@@ -27,7 +28,7 @@ fn enter_container(net: &Path) {
 }
 
 #[test]
-fn settings_are_written_below_a_mount_of_the_host() {
+fn sysctls_are_written_through_a_host_mount() {
     let (node, folder) = (Scratch::new(), tempfile::tempdir().unwrap());
     let net = folder.path().join("net");
     fs::create_dir(&net).unwrap();
@@ -45,5 +46,5 @@ fn settings_are_written_below_a_mount_of_the_host() {
     };
     thread::scope(|scope| scope.spawn(in_container).join().unwrap());
     assert_eq!(on(&node, &["cat", FORWARD]), "1\n");
-    assert_eq!(fs::read_to_string(FORWARD).unwrap(), before, "that of the test itself");
+    assert_eq!(fs::read_to_string(FORWARD).unwrap(), before, "the test's own namespace is unchanged");
 }

@@ -1,4 +1,4 @@
-//! Echo requests and their answers, through a real kernel.
+//! Tests sending ICMP echo requests and receiving their replies.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use tartan_model::Family;
 
 use crate::common::Scratch;
 
-/// An echo request: type, id, number, and a payload of this length.
+/// Builds an ICMP echo request with this identifier, sequence number 7, and a payload of `length` bytes.
 fn request(family: Family, id: u16, length: usize) -> Vec<u8> {
     let mut message = vec![if family == Family::Ipv4 { 8 } else { 128 }, 0, 0, 0];
     message.extend(id.to_be_bytes());
@@ -25,15 +25,16 @@ fn request(family: Family, id: u16, length: usize) -> Vec<u8> {
     message
 }
 
-/// How long packets may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time to wait for packets, generous enough for a busy machine.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Looks until there is enough. What should not come has had some time then, too.
-fn wait_for<T>(mut look: impl FnMut() -> T, is_enough: impl Fn(&T) -> bool) -> T {
-    let end = Instant::now() + PATIENCE;
+/// Polls until `is_enough` accepts the result or the timeout expires. Sleeping before the first poll gives unexpected
+/// packets time to arrive too.
+fn wait_for<T>(mut poll: impl FnMut() -> T, is_enough: impl Fn(&T) -> bool) -> T {
+    let end = Instant::now() + REPLY_TIMEOUT;
     loop {
         std::thread::sleep(Duration::from_millis(50));
-        let found = look();
+        let found = poll();
         if is_enough(&found) || Instant::now() > end {
             return found;
         }
@@ -41,7 +42,7 @@ fn wait_for<T>(mut look: impl FnMut() -> T, is_enough: impl Fn(&T) -> bool) -> T
 }
 
 #[test]
-fn answers_of_our_own_are_heard_and_no_others() {
+fn only_replies_with_the_own_id_are_received() {
     let scratch = Scratch::new();
     let netns = scratch.fd();
     let ours = EchoSockets::open_in(netns, 0x1234).unwrap();
@@ -50,15 +51,15 @@ fn answers_of_our_own_are_heard_and_no_others() {
         let local: IpAddr = local.parse().unwrap();
         let family = Family::of(local);
         ours.send(local, local, &request(family, 0x1234, 100)).unwrap();
-        let heard = wait_for(|| ours.answers(), |heard| !heard.is_empty());
-        assert_eq!(heard.len(), 1, "{local}");
-        assert_eq!((heard[0].0, heard[0].1.from), (family, local));
-        assert_eq!(heard[0].1.message[..8][4..], [0x12, 0x34, 0, 7]);
-        assert!(heard[0].1.message.len() <= 128);
-        // The other hears the request only.
+        let replies = wait_for(|| ours.answers(), |replies| !replies.is_empty());
+        assert_eq!(replies.len(), 1, "{local}");
+        assert_eq!((replies[0].0, replies[0].1.from), (family, local));
+        assert_eq!(replies[0].1.message[..8][4..], [0x12, 0x34, 0, 7]);
+        assert!(replies[0].1.message.len() <= 128);
+        // The sockets with the other identifier receive the request but not the reply.
         assert_eq!((other.answers().len(), other.requests().len()), (0, 1));
         ours.requests();
-        // Nothing is split to fit: the MTU of loopback is 65536.
+        // Oversized messages are not fragmented. The loopback MTU is 65536.
         let large = ours.send(local, local, &request(family, 0x1234, 65_520));
         assert_eq!(large.unwrap_err().raw_os_error(), Some(libc::EMSGSIZE), "{local}");
     }
@@ -66,7 +67,7 @@ fn answers_of_our_own_are_heard_and_no_others() {
 }
 
 #[test]
-fn a_request_leaves_by_the_device_that_is_named() {
+fn request_is_sent_through_the_given_device() {
     let scratch = Scratch::new();
     let ours = EchoSockets::open_in(scratch.fd(), 0x1234).unwrap();
     let (loopback, absent) = ("lo".parse().unwrap(), "absent".parse().unwrap());
@@ -74,26 +75,26 @@ fn a_request_leaves_by_the_device_that_is_named() {
         let local: IpAddr = local.parse().unwrap();
         let message = request(Family::of(local), 0x1234, 100);
         ours.send_by(&loopback, local, local, &message).unwrap();
-        let heard = wait_for(|| ours.answers(), |heard| !heard.is_empty());
-        assert_eq!(heard.len(), 1, "{local}");
+        let replies = wait_for(|| ours.answers(), |replies| !replies.is_empty());
+        assert_eq!(replies.len(), 1, "{local}");
         let refused = ours.send_by(&absent, local, local, &message);
         assert_eq!(refused.unwrap_err().raw_os_error(), Some(libc::ENODEV), "{local}");
     }
 }
 
 #[test]
-fn what_a_device_has_sent_is_counted() {
+fn sent_packets_are_counted() {
     let scratch = Scratch::new();
     let mut kernel = Kernel::open_in(scratch.fd(), Marks::Node).unwrap();
-    let (loopback, nobody) = ("lo".parse().unwrap(), "absent".parse().unwrap());
-    let before = kernel.sent_packets([&loopback, &nobody]);
+    let (loopback, absent) = ("lo".parse().unwrap(), "absent".parse().unwrap());
+    let before = kernel.sent_packets([&loopback, &absent]);
     let ours = EchoSockets::open_in(scratch.fd(), 0x1234).unwrap();
     for local in ["127.0.0.1", "::1"] {
         let local: IpAddr = local.parse().unwrap();
         ours.send(local, local, &request(Family::of(local), 0x1234, 100)).unwrap();
     }
-    // A request and its answer in each family; the kernel may have something of its own to say.
-    let sent = wait_for(|| kernel.sent_packets([&nobody, &loopback]) - before, |sent| *sent >= 4);
+    // Expect a request and a reply per family. The kernel may send a few packets of its own.
+    let sent = wait_for(|| kernel.sent_packets([&absent, &loopback]) - before, |sent| *sent >= 4);
     assert!((4..20).contains(&sent), "{sent} packets");
-    assert_eq!(kernel.sent_packets([&nobody]), 0);
+    assert_eq!(kernel.sent_packets([&absent]), 0);
 }

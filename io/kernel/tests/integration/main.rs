@@ -1,4 +1,4 @@
-//! A real kernel, in network namespaces that each test makes for itself.
+//! Tests against the real kernel. Each test creates its own network namespaces.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Network namespaces: made, opened, entered, found, removed.
+//! Tests creating, opening, entering, listing and removing network namespaces.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -9,7 +9,7 @@ use tartan_kernel::{Kernel, NetnsError, netns};
 use crate::common::*;
 
 #[test]
-fn made_and_removed() {
+fn namespace_is_created_and_removed() {
     let scratch = Scratch::new();
     assert!(netns::list().unwrap().contains(&scratch.name));
     let path = Path::new(netns::DIRECTORY).join(&scratch.name);
@@ -52,7 +52,7 @@ fn processes_are_found_by_namespace() {
 }
 
 #[test]
-fn plain_links_carry_an_underlay() {
+fn unmarked_links_addresses_and_routes_can_be_configured() {
     let (a, wire) = (Scratch::new(), Scratch::new());
     let mut there = wire.rtnl();
     let (uplink, port, bridge) = (ifname("eth0"), ifname("p0"), ifname("br0"));
@@ -63,7 +63,7 @@ fn plain_links_carry_an_underlay() {
     there.set_master(&port, &bridge).unwrap();
     there.set_mac(&port, "02:00:00:00:00:01".parse().unwrap()).unwrap();
     let shown = on(&wire, &["ip", "-brief", "link", "show", "br0"]);
-    assert!(shown.contains(own), "a port's is lower, but it has its own: {shown}");
+    assert!(shown.contains(own), "the bridge keeps its MAC address although a port has a lower one: {shown}");
     there.set_mtu(&port, 1400.try_into().unwrap()).unwrap();
     there.set_up(&port).unwrap();
     there.set_down(&port).unwrap();
@@ -75,13 +75,13 @@ fn plain_links_carry_an_underlay() {
     here.add_route(None, "2001:db8::ff".parse().unwrap()).unwrap();
     here.add_route(Some("10.0.0.0/8".parse().unwrap()), "192.0.2.253".parse().unwrap()).unwrap();
     assert!(here.delete_link(&uplink).unwrap());
-    assert!(!there.delete_link(&port).unwrap(), "it went with its other end");
+    assert!(!there.delete_link(&port).unwrap(), "the port was deleted with its peer");
     assert!(there.set_up(&port).is_err());
 }
 
-/// As Docker wants it: the pod's end is in the node's own namespace first, and a runtime gives it another name inside.
+/// Follows Docker's sequence: the pod's end starts in the node's namespace, and the runtime then moves and renames it.
 #[test]
-fn a_pods_end_that_waits_outside_is_found_inside_by_its_mac_address() {
+fn moved_and_renamed_veth_is_found_by_mac_address() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(node.clone_fd());
@@ -90,7 +90,7 @@ fn a_pods_end_that_waits_outside_is_found_inside_by_its_mac_address() {
     assert_eq!(find("02:00:00:00:00:99"), None);
     let name = pod.name.as_str();
     on(&node, &["ip", "link", "set", "td0123456789abc", "netns", name, "name", "eth0"]);
-    // A bridge has the address of its first port.
+    // This bridge has the same MAC address as the veth, as if it had inherited the address from a port.
     on(&pod, &["ip", "link", "add", "br0", "address", "02:00:00:00:00:99", "type", "bridge"]);
     assert_eq!(find("02:00:00:00:00:99"), Some(ifname("eth0")));
     assert_eq!(find("02:00:00:00:00:98"), None);

@@ -1,4 +1,4 @@
-//! What the kernel tells, and when.
+//! Tests which notifications the kernel sends, and when.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,8 @@ use tartan_kernel::{Kernel, KernelEvents, netns};
 
 use crate::common::*;
 
-/// All steps of a node and one pod.
-fn steps(token: tartan_dataplane::NetnsToken) -> Vec<Row> {
+/// Returns the rows of a node with one pod.
+fn node_and_pod_rows(token: tartan_dataplane::NetnsToken) -> Vec<Row> {
     vec![
         Row::Link(vxlan("tartan.1", 1, "192.0.2.1")),
         Row::Link(veth("tt0123456789ab", token, "eth0")),
@@ -28,27 +28,27 @@ fn steps(token: tartan_dataplane::NetnsToken) -> Vec<Row> {
 }
 
 #[test]
-fn our_own_steps_are_told_of_before_apply_returns() {
+fn applied_steps_are_reported_before_apply_returns() {
     for _ in 0..20 {
         let (node, pod) = (Scratch::new(), Scratch::new());
         let mut kernel = node.kernel();
         let token = kernel.adopt(pod.clone_fd());
-        let mut heard = kernel.read(&[]).unwrap();
-        let made = steps(token);
-        done(&mut kernel, &made.iter().cloned().map(create).collect::<Vec<_>>());
-        let notices = follow(&mut kernel, &mut heard);
+        let mut observed = kernel.read(&[]).unwrap();
+        let created = node_and_pod_rows(token);
+        done(&mut kernel, &created.iter().cloned().map(create).collect::<Vec<_>>());
+        let notices = follow(&mut kernel, &mut observed);
         assert!(!notices.lost && !notices.routes_stale && !notices.underlay);
-        for row in &made {
-            assert_eq!(heard.rows.get(&row.key()), Some(&seen(row)), "{row}");
+        for row in &created {
+            assert_eq!(observed.rows.get(&row.key()), Some(&seen(row)), "{row}");
         }
-        done(&mut kernel, &made.iter().rev().cloned().map(remove).collect::<Vec<_>>());
-        assert!(!follow(&mut kernel, &mut heard).lost);
-        assert!(heard.rows.is_empty(), "{:?}", heard.rows);
+        done(&mut kernel, &created.iter().rev().cloned().map(remove).collect::<Vec<_>>());
+        assert!(!follow(&mut kernel, &mut observed).lost);
+        assert!(observed.rows.is_empty(), "{:?}", observed.rows);
     }
 }
 
 #[test]
-fn our_links_are_not_the_underlay() {
+fn only_foreign_changes_affect_the_underlay() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
@@ -80,7 +80,7 @@ fn our_links_are_not_the_underlay() {
 }
 
 #[test]
-fn routes_are_stale_when_their_source_goes_and_told_when_their_link_does() {
+fn source_removal_makes_routes_stale_and_link_down_reports_them() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let link = vxlan("tartan.1", 1, "192.0.2.1");
@@ -90,22 +90,23 @@ fn routes_are_stale_when_their_source_goes_and_told_when_their_link_does() {
         &mut kernel,
         &[create(Row::Link(link.clone())), create(source.clone()), create(Row::Route(route.clone()))],
     );
-    let mut heard = kernel.read(&[]).unwrap();
+    let mut observed = kernel.read(&[]).unwrap();
     done(&mut kernel, &[remove(source.clone())]);
     assert!(kernel.poll_events().routes_stale);
-    assert!(kernel.read_routes().unwrap().is_empty(), "the kernel took the route along");
+    assert!(kernel.read_routes().unwrap().is_empty(), "the kernel deleted the route with its source");
     done(&mut kernel, &[create(source), create(Row::Route(route))]);
-    assert!(!follow(&mut kernel, &mut heard).routes_stale);
+    assert!(!follow(&mut kernel, &mut observed).routes_stale);
     assert_eq!(kernel.read_routes().unwrap().len(), 1);
     done(&mut kernel, &[change(&Row::Link(link.clone()), &Row::Link(Link { up: false, ..link }))]);
-    assert!(!follow(&mut kernel, &mut heard).routes_stale);
-    assert_eq!(heard, kernel.read(&[]).unwrap());
+    assert!(!follow(&mut kernel, &mut observed).routes_stale);
+    assert_eq!(observed, kernel.read(&[]).unwrap());
     assert!(kernel.read_routes().unwrap().is_empty());
 }
 
-/// The kernel tells first that an address goes. Then it deletes IPv4 routes with that source, and takes it from IPv6 routes.
+/// The kernel first reports that an address was removed. Only then does it delete the IPv4 routes with that source and
+/// clear the source of IPv6 routes.
 #[test]
-fn routes_are_read_once_they_have_lost_their_source() {
+fn route_dump_waits_for_source_removal_to_finish() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     done(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
@@ -132,9 +133,9 @@ fn routes_are_read_once_they_have_lost_their_source() {
     }
 }
 
-/// What an ADD and a DEL do: neither may make the agent read whole tables.
+/// Performs the changes of a CNI ADD and DEL. Neither may force the agent to dump whole tables.
 #[test]
-fn a_pod_comes_and_goes_without_a_need_to_read_anew() {
+fn adding_and_removing_a_pod_needs_no_full_read() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
@@ -144,8 +145,8 @@ fn a_pod_comes_and_goes_without_a_need_to_read_anew() {
         Row::Route(via("10.244.1.0/24", "10.244.1.0", "tartan.1")),
     ];
     done(&mut kernel, &base.map(create));
-    let mut heard = kernel.read(&[]).unwrap();
-    let before = heard.clone();
+    let mut observed = kernel.read(&[]).unwrap();
+    let before = observed.clone();
     let names = ["tt0123456789ab", "tt0123456789ac"];
     for (number, name) in names.into_iter().enumerate() {
         let source = Some("10.244.0.0".parse().unwrap());
@@ -158,59 +159,59 @@ fn a_pod_comes_and_goes_without_a_need_to_read_anew() {
         ];
         done(&mut kernel, &[create(link)]);
         done(&mut kernel, &rows.map(create));
-        quiet(&follow(&mut kernel, &mut heard));
-        assert_eq!(heard, kernel.read(&[]).unwrap());
+        assert_no_reread_needed(&follow(&mut kernel, &mut observed));
+        assert_eq!(observed, kernel.read(&[]).unwrap());
     }
-    let ups = names.map(|name| heard.rows.link(&ifname(name)).unwrap().clone());
+    let ups = names.map(|name| observed.rows.link(&ifname(name)).unwrap().clone());
     let downs = ups.clone().map(|link| Link { up: false, ..link });
     for (up, down) in ups.into_iter().zip(downs.clone()) {
         done(&mut kernel, &[change(&Row::Link(up), &Row::Link(down))]);
-        quiet(&follow(&mut kernel, &mut heard));
+        assert_no_reread_needed(&follow(&mut kernel, &mut observed));
     }
-    assert_eq!(heard, node.kernel().read(&[]).unwrap());
+    assert_eq!(observed, node.kernel().read(&[]).unwrap());
     done(&mut kernel, &downs.map(|link| remove(Row::Link(link))));
-    quiet(&follow(&mut kernel, &mut heard));
-    assert_eq!(heard, before);
-    assert_eq!(heard, kernel.read(&[]).unwrap());
+    assert_no_reread_needed(&follow(&mut kernel, &mut observed));
+    assert_eq!(observed, before);
+    assert_eq!(observed, kernel.read(&[]).unwrap());
 }
 
-fn quiet(notices: &KernelEvents) {
+fn assert_no_reread_needed(notices: &KernelEvents) {
     assert!(!notices.underlay && !notices.routes_stale && !notices.lost, "{notices:?}");
 }
 
 #[test]
-fn a_pod_that_dies_takes_its_link_along_and_we_are_told() {
+fn link_deleted_with_its_pod_namespace_is_reported() {
     let node = Scratch::new();
     let pod = Scratch::new();
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
-    let mut heard = kernel.read(&[]).unwrap();
+    let mut observed = kernel.read(&[]).unwrap();
     done(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
-    follow(&mut kernel, &mut heard);
+    follow(&mut kernel, &mut observed);
     assert!(!is_readable(&kernel, 0));
     kernel.release(token);
     assert!(kernel.netns(token).is_none());
     drop(pod);
     let end = Instant::now() + Duration::from_secs(20);
-    while !heard.rows.is_empty() && Instant::now() < end {
-        assert!(is_readable(&kernel, 20_000), "told");
-        follow(&mut kernel, &mut heard);
+    while !observed.rows.is_empty() && Instant::now() < end {
+        assert!(is_readable(&kernel, 20_000), "a notification arrives");
+        follow(&mut kernel, &mut observed);
     }
-    assert!(heard.rows.is_empty());
+    assert!(observed.rows.is_empty());
 }
 
 #[test]
-fn a_port_that_leaves_its_bridge_is_still_there() {
+fn port_that_leaves_its_bridge_is_not_reported_as_deleted() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
-    let mut heard = kernel.read(&[]).unwrap();
+    let mut observed = kernel.read(&[]).unwrap();
     let port =
         Link { master: Some(ifname("tartan0")), hairpin_nat: true, ..vxlan("tartan.1", 1, "192.0.2.1") };
     done(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(port.clone()))]);
     done(&mut kernel, &[remove(Row::Link(bridge("tartan0")))]);
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard.rows.link(&port.name), Some(&Link { master: None, hairpin_nat: false, ..port }));
-    assert_eq!(heard, kernel.read(&[]).unwrap());
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed.rows.link(&port.name), Some(&Link { master: None, hairpin_nat: false, ..port }));
+    assert_eq!(observed, kernel.read(&[]).unwrap());
 }
 
 fn is_readable(kernel: &Kernel, milliseconds: u16) -> bool {
@@ -220,7 +221,7 @@ fn is_readable(kernel: &Kernel, milliseconds: u16) -> bool {
 }
 
 #[test]
-fn settings_that_somebody_changes_are_told_of() {
+fn external_sysctl_changes_are_reported() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
@@ -230,7 +231,7 @@ fn settings_that_somebody_changes_are_told_of() {
     rtnl.add_veth(&ifname("up0"), 1500.try_into().unwrap(), &ifname("up1"), pod.fd()).unwrap();
     let link = ifname("tt0123456789ab");
     let keys = [
-        // Before the switch for all, which sets each.
+        // This must come before the global forwarding sysctl, which overwrites the value of every link.
         SysctlKey::LinkForward(link),
         SysctlKey::Ipv4Forward,
         SysctlKey::Ipv6Forward,
@@ -240,28 +241,28 @@ fn settings_that_somebody_changes_are_told_of() {
         let path = format!("/proc/sys/{}", key.path());
         netns::run_in(node.fd(), || std::fs::write(path, value)).unwrap().unwrap();
     };
-    // Nobody asked for them yet.
+    // These sysctls have not been read yet, so their changes are not reported.
     keys.iter().for_each(|key| write(key, "0"));
-    let told = |notices: KernelEvents| {
+    let sysctl_notices = |notices: KernelEvents| {
         let settings = notices.rows.into_iter().filter(|notice| matches!(notice, Notice::Is(Row::Sysctl(_))));
         settings.collect::<Vec<_>>()
     };
-    assert_eq!(told(kernel.poll_events()), []);
-    let mut heard = kernel.read(&keys).unwrap();
+    assert_eq!(sysctl_notices(kernel.poll_events()), []);
+    let mut observed = kernel.read(&keys).unwrap();
     for key in &keys {
         assert!(!is_readable(&kernel, 0));
         write(key, "1");
         assert!(is_readable(&kernel, 0), "{key:?}");
         let setting = Notice::Is(Row::Sysctl(Sysctl { key: key.clone(), value: 1 }));
-        assert!(told(follow(&mut kernel, &mut heard)).contains(&setting), "{key:?}");
-        assert_eq!(heard, kernel.read(&keys).unwrap());
+        assert!(sysctl_notices(follow(&mut kernel, &mut observed)).contains(&setting), "{key:?}");
+        assert_eq!(observed, kernel.read(&keys).unwrap());
     }
-    // A link that comes back has settings of its own, and is listened to as the one before.
+    // A recreated link has new sysctl files, which must be watched like the old ones.
     rtnl.delete_link(&ifname("up0")).unwrap();
     rtnl.add_veth(&ifname("up0"), 1500.try_into().unwrap(), &ifname("up1"), pod.fd()).unwrap();
-    follow(&mut kernel, &mut heard);
+    follow(&mut kernel, &mut observed);
     let accept = keys.last().unwrap();
     write(accept, "2");
     let setting = Notice::Is(Row::Sysctl(Sysctl { key: accept.clone(), value: 2 }));
-    assert_eq!(told(kernel.poll_events()), [setting]);
+    assert_eq!(sysctl_notices(kernel.poll_events()), [setting]);
 }

@@ -1,4 +1,4 @@
-//! Every kind of row: made, read back, changed, taken away.
+//! Tests creating, reading back, changing and removing every kind of row.
 
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -8,53 +8,53 @@ use tartan_model::{InterfaceAddress, NoUplink, UplinkChoice};
 
 use crate::common::*;
 
-/// Makes the rows, reads them back, and reads nothing after they are taken away again; twice, so that both are also
-/// tried where there is nothing to do. What was learned from notices is the same each time.
-fn there_and_back(kernel: &mut Kernel, made: &[Row]) {
-    let mut heard = kernel.read(&[]).unwrap();
-    let before = heard.rows.clone();
-    let create: Vec<Step> = made.iter().cloned().map(create).collect();
+/// Creates the rows and then removes them, checking each time that notifications and a full read agree. The removal
+/// runs twice, to check that removing a missing row succeeds.
+fn assert_round_trip(kernel: &mut Kernel, created: &[Row]) {
+    let mut observed = kernel.read(&[]).unwrap();
+    let before = observed.rows.clone();
+    let create: Vec<Step> = created.iter().cloned().map(create).collect();
     done(kernel, &create);
     let mut expected = before.clone();
-    expected.extend(made.iter().map(seen));
-    follow(kernel, &mut heard);
-    assert_eq!(heard.rows, expected, "as heard");
+    expected.extend(created.iter().map(seen));
+    follow(kernel, &mut observed);
+    assert_eq!(observed.rows, expected, "according to notifications");
     let read = kernel.read(&[]).unwrap();
-    assert_eq!(read.rows, expected, "as read");
-    assert_eq!(heard, read);
-    let remove: Vec<Step> = made.iter().rev().cloned().map(remove).collect();
+    assert_eq!(read.rows, expected, "according to a full read");
+    assert_eq!(observed, read);
+    let remove: Vec<Step> = created.iter().rev().cloned().map(remove).collect();
     for round in ["removed", "removed again"] {
         done(kernel, &remove);
-        follow(kernel, &mut heard);
-        assert_eq!(heard.rows, before, "{round}, as heard");
-        assert_eq!(kernel.read(&[]).unwrap().rows, before, "{round}, as read");
+        follow(kernel, &mut observed);
+        assert_eq!(observed.rows, before, "{round}, according to notifications");
+        assert_eq!(kernel.read(&[]).unwrap().rows, before, "{round}, according to a full read");
     }
 }
 
 #[test]
-fn links() {
+fn links_round_trip() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
     let port =
         Link { master: Some(ifname("tartan0")), hairpin_nat: true, ..veth("tt0123456789ab", token, "eth0") };
-    let made = [
+    let created = [
         Row::Link(Link { mtu: 1500.try_into().unwrap(), ..bridge("tartan0") }),
         Row::Link(vxlan("tartan.1", 1, "192.0.2.1")),
         Row::Link(vxlan("tart6.1", 1, "2001:db8::1")),
         Row::Link(port),
         Row::Link(Link { up: false, hairpin_nat: true, ..bridge("tartan1") }),
     ];
-    there_and_back(&mut kernel, &made);
+    assert_round_trip(&mut kernel, &created);
 }
 
 #[test]
-fn what_stands_on_links() {
+fn rows_on_links_round_trip() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let devices = [vxlan("tartan.1", 1, "192.0.2.1"), vxlan("tart6.1", 1, "2001:db8::1")];
     done(&mut kernel, &devices.map(|device| create(Row::Link(device))));
-    let made = [
+    let created = [
         qdisc("tartan.1", 125_000),
         qdisc("tart6.1", 5 << 30),
         address("tartan.1", "10.244.0.0/32", Scope::Global),
@@ -81,18 +81,18 @@ fn what_stands_on_links() {
         Row::Route(blackhole("10.244.0.0/24")),
         Row::Route(blackhole("fd00:10:244::/64")),
     ];
-    there_and_back(&mut kernel, &made);
+    assert_round_trip(&mut kernel, &created);
 }
 
 #[test]
-fn a_segment_over_all_nodes() {
+fn layer2_segment_rows_round_trip() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let tunnel = |name: &str, vni: u32| {
         let master = Some(ifname("tartan0"));
         Row::Link(Link { master, in_segment: true, ..vxlan(name, vni, "192.0.2.1") })
     };
-    let made = [
+    let created = [
         Row::Link(Link { in_segment: true, hairpin_nat: true, ..bridge("tartan0") }),
         tunnel("tartan.1", 1),
         tunnel("tartan.2", 2),
@@ -102,90 +102,91 @@ fn a_segment_over_all_nodes() {
         flood("tartan.1", "192.0.2.2"),
         flood("tartan.1", "192.0.2.3"),
     ];
-    there_and_back(&mut kernel, &made);
+    assert_round_trip(&mut kernel, &created);
 
-    done(&mut kernel, &made.clone().map(create));
-    let mut heard = kernel.read(&[]).unwrap();
+    done(&mut kernel, &created.clone().map(create));
+    let mut observed = kernel.read(&[]).unwrap();
     let moved = port_mac("tartan0", "02:00:00:00:01:02", "tartan.2");
-    done(&mut kernel, &[change(&made[4], &moved)]);
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard.rows.get(&moved.key()), Some(&moved));
+    done(&mut kernel, &[change(&created[4], &moved)]);
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed.rows.get(&moved.key()), Some(&moved));
     let shown = on(&node, &["bridge", "fdb", "show", "br", "tartan0"]);
     assert!(shown.contains("02:00:00:00:01:02 dev tartan.2 master tartan0 static"), "{shown}");
-    // A kernel without CONFIG_BRIDGE_IGMP_SNOOPING shows none of it.
+    // A kernel without CONFIG_BRIDGE_IGMP_SNOOPING reports none of the multicast options.
     let shown = on(&node, &["ip", "-d", "link", "show", "dev", "tartan0"]);
     let queries = ["mcast_startup_query_count 7 ", "mcast_startup_query_interval 500 "];
-    let asks_soon = queries.iter().all(|setting| shown.contains(setting));
-    assert!(asks_soon || !shown.contains("mcast_querier "), "{shown}");
+    let has_query_settings = queries.iter().all(|setting| shown.contains(setting));
+    assert!(has_query_settings || !shown.contains("mcast_querier "), "{shown}");
 
-    // What somebody else changes of a port is seen with the next reading, and written again.
+    // If another process changes a port option, the next full read detects it and a change step restores it.
     on(&node, &["bridge", "link", "set", "dev", "tartan.1", "isolated", "off"]);
     let read = kernel.read(&[]).unwrap();
-    let found = read.rows.get(&made[1].key()).unwrap();
-    assert_ne!(found, &made[1]);
-    done(&mut kernel, &[change(found, &made[1])]);
-    assert_eq!(kernel.read(&[]).unwrap().rows.get(&made[1].key()), Some(&made[1]));
+    let found = read.rows.get(&created[1].key()).unwrap();
+    assert_ne!(found, &created[1]);
+    done(&mut kernel, &[change(found, &created[1])]);
+    assert_eq!(kernel.read(&[]).unwrap().rows.get(&created[1].key()), Some(&created[1]));
 
-    // A port that is none of this bridge would take the entry to another one.
+    // The port is not in this bridge. The step must fail, or the kernel would add the entry to the port's actual
+    // bridge.
     done(&mut kernel, &[create(Row::Link(bridge("tartan1")))]);
     let elsewhere = port_mac("tartan1", "02:00:00:00:00:09", "tartan.1");
     assert_eq!(kernel.apply(&[create(elsewhere)]), [Err(StepError::NoLink)]);
 }
 
 #[test]
-fn a_limit_takes_the_place_of_another() {
+fn bandwidth_limit_replaces_a_foreign_qdisc() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     done(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
     let theirs = "tc qdisc add dev tartan0 root handle 1: tbf rate 1mbit burst 10kb limit 100kb";
     on(&node, &theirs.split(' ').collect::<Vec<_>>());
-    let mut heard = kernel.read(&[]).unwrap();
+    let mut observed = kernel.read(&[]).unwrap();
     let ours = qdisc("tartan0", 125_000);
-    assert_eq!(heard.rows.get(&ours.key()), None);
+    assert_eq!(observed.rows.get(&ours.key()), None);
 
     done(&mut kernel, &[create(ours.clone())]);
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard.rows.get(&ours.key()), Some(&ours));
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed.rows.get(&ours.key()), Some(&ours));
     let shown = on(&node, &["tc", "qdisc", "show", "dev", "tartan0"]);
     assert!(shown.starts_with("qdisc tbf 7474: root ") && shown.contains(" rate 1Mbit "), "{shown}");
 
     on(&node, &["tc", "qdisc", "del", "dev", "tartan0", "root"]);
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard.rows.get(&ours.key()), None);
-    assert_eq!(heard, kernel.read(&[]).unwrap());
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed.rows.get(&ours.key()), None);
+    assert_eq!(observed, kernel.read(&[]).unwrap());
 }
 
-/// Told by its mark: others have theirs there.
+/// Other programs also add addresses to the loopback interface, so Tartan's are recognized by their protocol number.
 #[test]
-fn an_address_on_the_loopback_interface() {
+fn only_marked_loopback_addresses_are_owned() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     assert!(tartan_kernel::keeps_marks_of_addresses());
     on(&node, &["ip", "address", "add", "10.9.9.9/32", "dev", "lo"]);
     on(&node, &["ip", "-6", "address", "add", "fd09::9/128", "dev", "lo"]);
-    let made =
+    let created =
         [address("lo", "10.244.0.0/32", Scope::Link), address("lo", "fd00:10:244::/128", Scope::Global)];
-    there_and_back(&mut kernel, &made);
+    assert_round_trip(&mut kernel, &created);
 
-    let mut heard = kernel.read(&[]).unwrap();
-    let create = made.clone().map(create);
+    let mut observed = kernel.read(&[]).unwrap();
+    let create = created.clone().map(create);
     done(&mut kernel, &create);
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard.rows.len(), 2);
-    // No link has an address in that range that others could send to.
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed.rows.len(), 2);
+    // Tartan's own loopback addresses are never chosen for the uplink.
     let uplink = kernel.uplink(&UplinkChoice::Holding("10.244.0.0/16".parse().unwrap()), None, None).unwrap();
     assert!(!matches!(uplink, Ok(_) | Err(NoUplink::Unseen)), "{uplink:?}");
-    // In somebody else's hands it is none of ours, and is not taken from there.
+    // Once another process has re-added the addresses, Tartan no longer owns them and does not take them over.
     for own in ["10.244.0.0/32", "fd00:10:244::/128"] {
         on(&node, &["ip", "address", "del", own, "dev", "lo"]);
         on(&node, &["ip", "address", "add", own, "dev", "lo"]);
     }
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard, kernel.read(&[]).unwrap());
-    assert!(heard.rows.is_empty(), "{:?}", heard.rows);
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed, kernel.read(&[]).unwrap());
+    assert!(observed.rows.is_empty(), "{:?}", observed.rows);
     assert_eq!(kernel.apply(&create), [Err(StepError::Exists), Err(StepError::Exists)]);
-    follow(&mut kernel, &mut heard);
-    assert!(heard.rows.is_empty(), "{:?}", heard.rows);
+    follow(&mut kernel, &mut observed);
+    assert!(observed.rows.is_empty(), "{:?}", observed.rows);
 }
 
 #[test]
@@ -208,12 +209,12 @@ fn a_link_changes_in_place() {
         done(&mut kernel, &[change(from, to)]);
         let read = kernel.read(&[]).unwrap();
         assert_eq!(read.rows.get(&to.key()), Some(to));
-        assert!(kernel.poll_events().rows.is_empty(), "reading drops what was told before");
+        assert!(kernel.poll_events().rows.is_empty(), "a full read discards pending notifications");
     }
 }
 
 #[test]
-fn what_stands_on_links_changes_in_place() {
+fn rows_on_links_change_in_place() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     done(
@@ -234,19 +235,19 @@ fn what_stands_on_links_changes_in_place() {
         (Row::Route(blackhole("10.9.1.0/24")), Row::Route(onto("10.9.1.0/24", "tartan0"))),
         (Row::Route(blackhole("fd09:1::/64")), Row::Route(onto("fd09:1::/64", "tartan0"))),
     ];
-    let mut heard = kernel.read(&[]).unwrap();
+    let mut observed = kernel.read(&[]).unwrap();
     done(&mut kernel, &pairs.clone().map(|(from, _)| create(from)));
     done(&mut kernel, &pairs.clone().map(|(from, to)| change(&from, &to)));
-    follow(&mut kernel, &mut heard);
+    follow(&mut kernel, &mut observed);
     let read = kernel.read(&[]).unwrap();
-    assert_eq!(heard, read);
+    assert_eq!(observed, read);
     for (_, to) in &pairs {
         assert_eq!(read.rows.get(&to.key()), Some(to));
     }
 }
 
 #[test]
-fn a_veth_and_its_other_end() {
+fn pod_end_of_a_veth_is_configured_in_its_namespace() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
@@ -258,7 +259,7 @@ fn a_veth_and_its_other_end() {
     assert!(!end.up && end.alias.is_empty() && end.master.is_none());
 
     let up = Row::Link(Link { up: true, gso_max_size: Some(60_000), ..end.clone() });
-    let made = [
+    let created = [
         address("eth0", "10.244.0.7/32", Scope::Global),
         address("eth0", "fd00:10:244::7/128", Scope::Global),
         neighbor("eth0", "169.254.1.1", "02:00:5e:10:00:01"),
@@ -267,20 +268,20 @@ fn a_veth_and_its_other_end() {
         Row::Route(via("::/0", "fe80::1", "eth0")),
     ];
     done(&mut inside, &[change(&Row::Link(end), &up)]);
-    done(&mut inside, &made.clone().map(create));
+    done(&mut inside, &created.clone().map(create));
     let read = rows(&mut inside);
-    assert_eq!(read.len(), made.len() + 1, "{read:#?}");
-    assert!(made.iter().chain([&up]).all(|row| read.contains(row)));
+    assert_eq!(read.len(), created.len() + 1, "{read:#?}");
+    assert!(created.iter().chain([&up]).all(|row| read.contains(row)));
     let Row::Link(end) = &up else { unreachable!() };
     let usual = Row::Link(Link { gso_max_size: None, ..end.clone() });
     done(&mut inside, &[change(&up, &usual)]);
-    let mut heard = inside.read(&[]).unwrap();
-    assert!(heard.rows.iter().any(|row| *row == usual));
-    // The kernel notifies of the MTU alone.
+    let mut observed = inside.read(&[]).unwrap();
+    assert!(observed.rows.iter().any(|row| *row == usual));
+    // The kernel's notification covers only the MTU change, not the change of `gso_max_size`.
     let small = Row::Link(Link { mtu: 1400.try_into().unwrap(), ..end.clone() });
     done(&mut inside, &[change(&usual, &small)]);
-    follow(&mut inside, &mut heard);
-    assert_eq!(heard.rows.get(&small.key()), Some(&small));
+    follow(&mut inside, &mut observed);
+    assert_eq!(observed.rows.get(&small.key()), Some(&small));
 }
 
 #[test]
@@ -295,7 +296,7 @@ fn a_bridge_keeps_its_mtu_whatever_its_ports_have() {
 }
 
 #[test]
-fn settings_and_their_old_values() {
+fn original_sysctl_values_are_saved() {
     let node = Scratch::new();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("sysctl.json");
@@ -310,7 +311,7 @@ fn settings_and_their_old_values() {
         done(&mut kernel, &[change(&from, &row), change(&row, &row), remove(row.clone())]);
         assert_eq!(kernel.read(&keys).unwrap().rows.get(&row.key()), Some(&row));
     }
-    // As it was when it was first read, not as somebody made it since.
+    // The value from the first read is saved, not the value that another process wrote later.
     let lo = |value| Row::Sysctl(Sysctl { key: SysctlKey::DisableIpv6(ifname("lo")), value });
     let Row::Sysctl(Sysctl { key, .. }) = lo(0) else { unreachable!() };
     assert_eq!(kernel.read_sysctl(&key), Some(lo(0)));
@@ -334,7 +335,7 @@ fn settings_and_their_old_values() {
 }
 
 #[test]
-fn an_empty_namespace_has_nothing() {
+fn empty_namespace_has_no_rows() {
     let node = Scratch::new();
     let host = node.kernel().read(&[]).unwrap();
     assert!(host.rows.is_empty());
@@ -342,7 +343,8 @@ fn an_empty_namespace_has_nothing() {
     assert_ne!(host, KernelState::default());
 }
 
-/// A link of somebody else's with addresses of both families, and its other end.
+/// Creates a node with a foreign link that has an IPv4 and an IPv6 address. Also returns the namespace of the link's
+/// peer.
 fn with_uplink() -> (Scratch, Scratch) {
     let (node, wire) = (Scratch::new(), Scratch::new());
     let mut rtnl = node.rtnl();
@@ -355,7 +357,7 @@ fn with_uplink() -> (Scratch, Scratch) {
     (node, wire)
 }
 
-fn by_peers() -> Vec<Row> {
+fn routes_via_uplink() -> Vec<Row> {
     let mtu = Some(1400.try_into().unwrap());
     [
         via("10.244.2.0/24", "192.0.2.2", "up0"),
@@ -369,35 +371,35 @@ fn by_peers() -> Vec<Row> {
 }
 
 #[test]
-fn routes_by_a_link_of_others() {
+fn routes_on_a_foreign_link_round_trip() {
     let (node, _wire) = with_uplink();
-    there_and_back(&mut node.kernel(), &by_peers());
+    assert_round_trip(&mut node.kernel(), &routes_via_uplink());
 }
 
-/// They go with the link's being up, or with its last address, and both is told.
+/// The kernel deletes routes when their link goes down or loses its last address. Both cases must be reported.
 #[test]
-fn routes_by_a_link_of_others_that_fails() {
+fn routes_lost_with_a_foreign_link_are_reported() {
     let (node, _wire) = with_uplink();
     let (mut kernel, mut rtnl) = (node.kernel(), node.rtnl());
-    let mut heard = kernel.read(&[]).unwrap();
-    let routes = by_peers();
+    let mut observed = kernel.read(&[]).unwrap();
+    let routes = routes_via_uplink();
     let make: Vec<Step> = routes.iter().cloned().map(create).collect();
     done(&mut kernel, &make);
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard.rows.len(), routes.len());
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed.rows.len(), routes.len());
     rtnl.set_down(&ifname("up0")).unwrap();
-    follow(&mut kernel, &mut heard);
-    assert_eq!(heard, kernel.read(&[]).unwrap());
-    assert!(heard.rows.is_empty() && !heard.foreign[&ifname("up0")].up);
+    follow(&mut kernel, &mut observed);
+    assert_eq!(observed, kernel.read(&[]).unwrap());
+    assert!(observed.rows.is_empty() && !observed.foreign[&ifname("up0")].up);
     rtnl.set_up(&ifname("up0")).unwrap();
     rtnl.add_address(&ifname("up0"), "2001:db8::1/64".parse().unwrap()).unwrap();
-    follow(&mut kernel, &mut heard);
-    assert!(heard.foreign[&ifname("up0")].up);
+    follow(&mut kernel, &mut observed);
+    assert!(observed.foreign[&ifname("up0")].up);
     done(&mut kernel, &make);
-    follow(&mut kernel, &mut heard);
+    follow(&mut kernel, &mut observed);
     let address = "192.0.2.1/24".parse().unwrap();
     assert_eq!(rtnl.request(vec![delete_address(&mut node.rtnl(), "up0", address)]), [Ok(())]);
-    assert!(follow(&mut kernel, &mut heard).routes_stale);
+    assert!(follow(&mut kernel, &mut observed).routes_stale);
 }
 
 fn delete_address(rtnl: &mut Rtnl, link: &str, address: InterfaceAddress) -> Request {
@@ -409,7 +411,8 @@ fn delete_address(rtnl: &mut Rtnl, link: &str, address: InterfaceAddress) -> Req
     Request::new(RouteNetlinkMessage::DelAddress(message), 0)
 }
 
-/// From a tunnel to the uplink and back: what listens sees a route at every moment, and the end is right.
+/// Moves a route from a tunnel to the uplink and back. The notifications must show a route at every moment, and the
+/// final state must be correct.
 #[test]
 fn a_route_that_moves_is_never_missing() {
     let (node, _wire) = with_uplink();
@@ -438,15 +441,15 @@ fn a_route_that_moves_is_never_missing() {
     }
 }
 
-/// Somebody else's route to the same place stays, and ours is refused.
+/// Another program's route to the same destination is kept, and creating Tartan's route fails.
 #[test]
-fn a_foreign_route_to_the_same_place_is_left_alone() {
+fn foreign_route_to_the_same_destination_is_left_alone() {
     let (node, _wire) = with_uplink();
     let mut kernel = node.kernel();
     for (dst, next_hop) in [("10.244.2.0/24", "192.0.2.77"), ("fd00:10:244:2::/64", "2001:db8::77")] {
         node.rtnl().add_route(Some(dst.parse().unwrap()), next_hop.parse().unwrap()).unwrap();
     }
-    for route in by_peers()
+    for route in routes_via_uplink()
         .into_iter()
         .filter(|row| row.to_string().contains("244.2.0") || row.to_string().contains(":2::/64"))
     {

@@ -1,4 +1,4 @@
-//! What links cost, printed; ceilings only where a design rests on them.
+//! Prints how long link and route operations take. A time limit is asserted only where the design depends on it.
 
 use std::time::{Duration, Instant};
 
@@ -72,9 +72,9 @@ fn links() {
     assert!(time < Duration::from_secs(1), "40 veths took {time:?}");
 }
 
-/// With everything that a pod's host end has on it; as a routed one and as a port of a bridge.
+/// Times setting a pod's host-side veth down, both as a routed link with its addresses and routes and as a bridge port.
 #[test]
-fn a_host_end_in_use_goes_down() {
+fn setting_a_configured_host_end_down() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let (pods, links) = pods(&mut kernel, 8);
@@ -113,9 +113,9 @@ fn routes() {
         (0..5000).map(|n| Row::Route(onto(&format!("10.{}.{}.0/24", n / 250, n % 250), "tartan0"))).collect();
     let steps: Vec<_> = rows.iter().cloned().map(create).collect();
     timed("create 5000 routes", || done(&mut kernel, &steps));
-    let (notices, _) = timed("hear of them", || kernel.poll_events());
-    let heard = notices.rows.iter().filter(|notice| matches!(notice, Notice::Is(Row::Route(_)))).count();
-    assert_eq!((heard, notices.lost), (5000, false));
+    let (notices, _) = timed("receive their notifications", || kernel.poll_events());
+    let reported = notices.rows.iter().filter(|notice| matches!(notice, Notice::Is(Row::Route(_)))).count();
+    assert_eq!((reported, notices.lost), (5000, false));
     let (read, _) = timed("read everything", || kernel.read(&[]).unwrap());
     assert_eq!(read.rows.len(), 5001);
     let steps: Vec<_> = rows.into_iter().map(remove).collect();

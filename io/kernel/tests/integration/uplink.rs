@@ -1,4 +1,4 @@
-//! The uplink, by each way to choose it.
+//! Tests each method of selecting the uplink.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ struct Network {
     rtnl: Rtnl,
 }
 
-/// A node with two uplinks, without routes; it takes none from advertisements.
+/// Creates a node with two candidate uplinks and no default route. The node ignores router advertisements.
 fn network() -> Network {
     let (node, wire) = (Scratch::new(), Scratch::new());
     let mut rtnl = node.rtnl();
@@ -51,7 +51,7 @@ fn write(node: &Scratch, path: &str, value: &str) {
 }
 
 #[test]
-fn default_routes_of_another_namespace_are_seen_whoever_made_them() {
+fn default_routes_of_any_protocol_are_found_in_another_namespace() {
     let Network { node, wire: _wire, mut rtnl } = network();
     assert_eq!(Kernel::default_routes(node.fd()).unwrap(), BTreeSet::new());
     default_route(&mut rtnl, AddressFamily::Inet6, "up0", 9, RouteProtocol::Static);
@@ -66,12 +66,12 @@ fn chosen(network: &Network, choice: &UplinkChoice) -> Option<(String, u32, Vec<
     Some((uplink.name.to_string(), uplink.mtu.into(), addresses, uplink.accepts_routers))
 }
 
-/// Why none is as chosen.
-fn why(network: &Network, choice: &str) -> NoUplink {
+/// Returns the reason why no uplink matches `choice`.
+fn no_uplink_reason(network: &Network, choice: &str) -> NoUplink {
     network.node.kernel().uplink(&choice.parse().unwrap(), None, None).unwrap().unwrap_err()
 }
 
-fn some(
+fn expected_uplink(
     name: &str,
     mtu: u32,
     addresses: [&str; 2],
@@ -94,10 +94,10 @@ fn default_route(rtnl: &mut Rtnl, family: AddressFamily, link: &str, metric: u32
 }
 
 #[test]
-fn of_the_default_route() {
+fn uplink_is_chosen_by_default_route() {
     let mut network = network();
-    let up0 = |advertised| some("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], advertised);
-    let up1 = |advertised| some("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], advertised);
+    let up0 = |advertised| expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], advertised);
+    let up1 = |advertised| expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], advertised);
     assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), None);
     default_route(&mut network.rtnl, AddressFamily::Inet6, "up0", 1024, RouteProtocol::Static);
     assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), up0(false));
@@ -110,27 +110,27 @@ fn of_the_default_route() {
 }
 
 #[test]
-fn by_name_and_by_range() {
+fn uplink_is_chosen_by_name_or_range() {
     let network = network();
-    let up1 = some("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
+    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
     assert_eq!(chosen(&network, &UplinkChoice::Named(ifname("up1"))), up1);
     assert_eq!(chosen(&network, &UplinkChoice::Named(ifname("up7"))), None);
     for range in ["198.51.100.0/24", "198.51.0.0/16", "2001:db8:1::/48", "2001:db8:1::1/128"] {
         assert_eq!(chosen(&network, &UplinkChoice::Holding(range.parse().unwrap())), up1, "{range}");
     }
-    let second = some("up0", 1500, ["192.0.2.7/24", "2001:db8::1/64"], false);
+    let second = expected_uplink("up0", 1500, ["192.0.2.7/24", "2001:db8::1/64"], false);
     assert_eq!(chosen(&network, &UplinkChoice::Holding("192.0.2.7/32".parse().unwrap())), second);
     assert_eq!(chosen(&network, &UplinkChoice::Holding("10.0.0.0/8".parse().unwrap())), None);
 }
 
 #[test]
-fn only_the_address_that_is_named() {
+fn only_the_configured_address_is_used() {
     let network = network();
     let mut kernel = network.node.kernel();
     let mut chosen = |choice: &str, address: &str| {
         kernel.uplink(&choice.parse().unwrap(), Some(address.parse().unwrap()), None).unwrap()
     };
-    // Also where another of its family would be the best.
+    // The configured address is used even if another address of its family would rank higher.
     for (choice, address, expected) in [
         ("up0", "192.0.2.7", "192.0.2.7/24"),
         ("up*", "192.0.2.7", "192.0.2.7/24"),
@@ -146,7 +146,7 @@ fn only_the_address_that_is_named() {
 }
 
 #[test]
-fn never_a_link_of_ours() {
+fn tartan_link_is_never_the_uplink() {
     let mut network = network();
     let mut kernel = network.node.kernel();
     done(&mut kernel, &[create(tartan_dataplane::Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
@@ -156,28 +156,28 @@ fn never_a_link_of_ours() {
 }
 
 #[test]
-fn like_a_pattern() {
+fn uplink_is_chosen_by_name_pattern() {
     let mut network = network();
     let like = |pattern: &str| pattern.parse::<UplinkChoice>().unwrap();
-    let up0 = some("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], false);
-    let up1 = some("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
+    let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], false);
+    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
     for pattern in ["up*", "*", "up?", "u[a-z][!1-9]", "up[0]", "*0"] {
         assert_eq!(chosen(&network, &like(pattern)), up0, "{pattern}");
     }
     assert_eq!(chosen(&network, &like("up[1-9]")), up1);
     network.rtnl.set_down(&ifname("up0")).unwrap();
-    assert_eq!(chosen(&network, &like("up*")), up1, "one that is up");
+    assert_eq!(chosen(&network, &like("up*")), up1, "links that are down are skipped");
     assert_eq!(
-        why(&network, "en[op]*").to_string(),
+        no_uplink_reason(&network, "en[op]*").to_string(),
         "no interface that is up and has an address is named like en[op]*; change the pattern: interface = …"
     );
 }
 
 #[test]
-fn where_an_address_is_reached() {
+fn uplink_is_chosen_by_reachable_address() {
     let mut network = network();
-    let up0 = some("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], false);
-    let up1 = some("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
+    let up0 = expected_uplink("up0", 1500, ["192.0.2.1/24", "2001:db8::1/64"], false);
+    let up1 = expected_uplink("up1", 1400, ["198.51.100.1/24", "2001:db8:1::1/64"], false);
     for (address, expected) in
         [("192.0.2.99", &up0), ("198.51.100.99", &up1), ("2001:db8::99", &up0), ("2001:db8:1::99", &up1)]
     {
@@ -185,9 +185,12 @@ fn where_an_address_is_reached() {
         assert_eq!(chosen(&network, &choice), *expected, "{address}");
     }
     let far = "can-reach=203.0.113.9";
-    assert_eq!(why(&network, far), NoUplink::Unreachable("203.0.113.9".parse().unwrap()));
-    assert_eq!(why(&network, "can-reach=192.0.2.7"), NoUplink::Own("192.0.2.7".parse().unwrap()));
-    // Whoever chose so is told when a route to there comes, and not of others.
+    assert_eq!(no_uplink_reason(&network, far), NoUplink::Unreachable("203.0.113.9".parse().unwrap()));
+    assert_eq!(
+        no_uplink_reason(&network, "can-reach=192.0.2.7"),
+        NoUplink::Own("192.0.2.7".parse().unwrap())
+    );
+    // With `can-reach`, a new route to the target address is reported as an underlay change, but other routes are not.
     let mut kernel = network.node.kernel();
     assert!(kernel.uplink(&far.parse().unwrap(), None, None).unwrap().is_err());
     kernel.read(&[]).unwrap();
@@ -199,62 +202,63 @@ fn where_an_address_is_reached() {
 }
 
 #[test]
-fn what_was_not_found_is_named() {
+fn missing_uplink_reports_the_reason() {
     let mut network = network();
-    assert_eq!(why(&network, "nope"), NoUplink::Absent(ifname("nope")));
-    assert_eq!(why(&network, "tartan.1"), NoUplink::Ours(ifname("tartan.1")));
-    assert_eq!(why(&network, "lo"), NoUplink::NoAddress(ifname("lo")));
-    assert_eq!(why(&network, "10.0.0.0/8"), NoUplink::NotIn("10.0.0.0/8".parse().unwrap()));
+    assert_eq!(no_uplink_reason(&network, "nope"), NoUplink::Absent(ifname("nope")));
+    assert_eq!(no_uplink_reason(&network, "tartan.1"), NoUplink::Ours(ifname("tartan.1")));
+    assert_eq!(no_uplink_reason(&network, "lo"), NoUplink::NoAddress(ifname("lo")));
+    assert_eq!(no_uplink_reason(&network, "10.0.0.0/8"), NoUplink::NotIn("10.0.0.0/8".parse().unwrap()));
     network.rtnl.set_down(&ifname("up1")).unwrap();
-    assert_eq!(why(&network, "up1"), NoUplink::Down(ifname("up1")));
+    assert_eq!(no_uplink_reason(&network, "up1"), NoUplink::Down(ifname("up1")));
 }
 
-/// A node that forwarded before us, and so took none, goes on taking none; one that forwards for us takes them as before.
+/// A link that ignored router advertisements because forwarding was already enabled must keep ignoring them. A link
+/// that accepted them must keep accepting them.
 #[test]
-fn advertisements_are_taken_where_they_were() {
+fn accepts_routers_follows_accept_ra_and_forwarding() {
     let network = network();
-    let takes = || chosen(&network, &UplinkChoice::Named(ifname("up0"))).unwrap().3;
-    assert!(!takes());
+    let accepts_routers = || chosen(&network, &UplinkChoice::Named(ifname("up0"))).unwrap().3;
+    assert!(!accepts_routers());
     accept_ra(&network.node, "up0", "1");
-    assert!(takes());
+    assert!(accepts_routers());
     write(&network.node, "/proc/sys/net/ipv6/conf/all/forwarding", "1");
-    assert!(!takes());
+    assert!(!accepts_routers());
     accept_ra(&network.node, "up0", "2");
-    assert!(takes());
+    assert!(accepts_routers());
 }
 
 fn current(network: &Network, choice: &str) -> Uplink {
     network.node.kernel().uplink(&choice.parse().unwrap(), None, None).unwrap().unwrap()
 }
 
-fn again(network: &Network, current: &Uplink) -> Uplink {
+fn redetect(network: &Network, current: &Uplink) -> Uplink {
     network.node.kernel().uplink(&UplinkChoice::DefaultRoute, None, Some(current)).unwrap().unwrap()
 }
 
 #[test]
-fn the_link_in_use_stays_while_it_works_and_a_better_route_is_named() {
+fn working_uplink_is_kept_and_a_better_link_is_reported() {
     let mut network = network();
     default_route(&mut network.rtnl, AddressFamily::Inet, "up0", 100, RouteProtocol::Static);
-    let first = again(&network, &current(&network, "up0"));
+    let first = redetect(&network, &current(&network, "up0"));
     assert_eq!((first.name.as_str(), first.preferred.clone()), ("up0", None));
     default_route(&mut network.rtnl, AddressFamily::Inet, "up1", 50, RouteProtocol::Dhcp);
-    let second = again(&network, &first);
+    let second = redetect(&network, &first);
     assert_eq!(second, Uplink { preferred: Some(ifname("up1")), ..first.clone() });
     network.rtnl.set_down(&ifname("up0")).unwrap();
-    assert_eq!(again(&network, &second).name, ifname("up1"));
+    assert_eq!(redetect(&network, &second).name, ifname("up1"));
 }
 
 #[test]
-fn a_virtual_address_is_not_the_nodes() {
+fn floating_address_is_not_chosen() {
     let mut network = network();
     let first = current(&network, "up1");
     network.rtnl.add_address(&ifname("up1"), "198.51.100.0/32".parse().unwrap()).unwrap();
     network.rtnl.add_address(&ifname("up1"), "2001:db8:1::/128".parse().unwrap()).unwrap();
-    assert_eq!(current(&network, "up1"), first, "an address of a single host comes last");
-    // The one in use stays also where another would be taken now.
+    assert_eq!(current(&network, "up1"), first, "a /32 or /128 address is chosen last");
+    // The address in use is kept even if a fresh selection would pick another.
     let held = Uplink { addresses: vec!["192.0.2.7/24".parse().unwrap()], ..current(&network, "up0") };
     default_route(&mut network.rtnl, AddressFamily::Inet, "up0", 100, RouteProtocol::Static);
-    assert_eq!(again(&network, &held).addresses[0].to_string(), "192.0.2.7/24");
+    assert_eq!(redetect(&network, &held).addresses[0].to_string(), "192.0.2.7/24");
 }
 
 #[test]
@@ -265,13 +269,13 @@ fn the_nodes_address_may_be_on_the_loopback_interface() {
     let uplink = current(&network, "lo");
     assert_eq!((uplink.addresses[0].to_string().as_str(), u32::from(uplink.mtu)), ("203.0.113.1/32", 1400));
     default_route(&mut network.rtnl, AddressFamily::Inet, "up0", 100, RouteProtocol::Static);
-    assert_eq!(u32::from(current(&network, "lo").mtu), 1500, "that of the way out");
+    assert_eq!(u32::from(current(&network, "lo").mtu), 1500, "the MTU of the default route's link");
 }
 
 #[test]
-fn a_single_address_has_the_prefix_that_its_link_reaches() {
+fn host_address_gets_the_on_link_prefix() {
     let mut network = network();
-    // As DHCPv6 and a router's advertisement leave it.
+    // Reproduce the result of DHCPv6 plus a router advertisement: a /128 address and an on-link /64 route.
     let (up, peer, mtu) = (ifname("up2"), ifname("w2"), 1500.try_into().unwrap());
     network.rtnl.add_veth(&up, mtu, &peer, network.wire.fd()).unwrap();
     network.rtnl.set_up(&up).unwrap();
@@ -319,7 +323,7 @@ fn neighbors_learn_the_nodes_mac_address_and_each_new_one() {
         on(&wire, &[&["ip", "neighbor", "replace"], &entry[..]].concat());
     }
     let addresses = ["192.0.2.1/24", "2001:db8::1/64"].map(|text| text.parse::<InterfaceAddress>().unwrap());
-    // The socket that frames leave by is opened in the namespace of the caller.
+    // Run inside the node's namespace, because the announcement socket is opened in the calling thread's namespace.
     let run = || {
         let mut kernel = Kernel::open(Marks::Node).unwrap();
         kernel.read(&[]).unwrap();

@@ -1,4 +1,4 @@
-//! IPsec in a real kernel, which may lack ESP, and the rules that drop plain packets.
+//! Tests IPsec on a real kernel, which may lack ESP, and the rules that drop unencrypted packets.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tartan_model::Family;
 
 use crate::common::{Scratch, create, done, follow, ifname, on, remove, rows};
 
-/// The addresses of two nodes, by family.
+/// The addresses of two nodes, for IPv4 and for IPv6.
 const ENDS: [[&str; 2]; 2] = [["192.0.2.1", "192.0.2.2"], ["2001:db8::1", "2001:db8::2"]];
 
 fn ip(text: &str) -> IpAddr {
@@ -30,11 +30,11 @@ fn state([source, destination]: [&str; 2], key: Option<EspKey>) -> Row {
     Row::Xfrm(XfrmRow::State(XfrmState { source, destination, spi: 0x1001, key }))
 }
 
-/// How many words name a policy.
-const SELECTOR: usize = 14;
+/// The number of leading words in an `ip xfrm policy` command that identify the policy.
+const SELECTOR_WORDS: usize = 14;
 
-/// The words of `ip xfrm policy` for the same packets, as another program encrypts them.
-fn foreign(verb: &str, [source, destination]: [&str; 2]) -> Vec<String> {
+/// Returns an `ip xfrm policy` command for another program's policy that has the same selector as Tartan's.
+fn foreign_policy_command(verb: &str, [source, destination]: [&str; 2]) -> Vec<String> {
     let ends = format!("src {source} dst {destination}");
     let selector = format!("ip xfrm policy {verb} {ends} proto udp dport 8472 dir out");
     let words = format!("{selector} tmpl {ends} proto esp reqid 7 mode transport");
@@ -55,32 +55,33 @@ fn policies_are_created_read_followed_and_removed() {
     assert!(!follow(&mut kernel, &mut host).lost);
     assert!(host.rows.iter().eq(&all), "{:?}", host.rows);
     assert_eq!(rows(&mut kernel), all);
-    // The next agent finds them.
+    // A restarted agent finds the policies.
     assert_eq!(rows(&mut scratch.kernel()), all);
-    // Another program removes one, and then all.
-    run(&scratch, &foreign("delete", ENDS[0])[..SELECTOR]);
+    // Another program deletes one policy, and then flushes all of them.
+    run(&scratch, &foreign_policy_command("delete", ENDS[0])[..SELECTOR_WORDS]);
     follow(&mut kernel, &mut host);
     assert!(host.rows.iter().eq(&all[1..]));
     on(&scratch, &["ip", "xfrm", "policy", "flush"]);
-    assert!(follow(&mut kernel, &mut host).lost, "a flush is not told one by one");
+    assert!(follow(&mut kernel, &mut host).lost, "a flush does not report individual policies");
     assert_eq!(rows(&mut kernel), []);
-    // What is gone need not be removed.
+    // Removing policies that are already gone succeeds.
     done(&mut kernel, &all.map(remove));
 }
 
 #[test]
-fn policies_of_others_are_neither_replaced_nor_removed() {
+fn foreign_policies_are_neither_replaced_nor_removed() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     for ends in ENDS {
-        run(&scratch, &foreign("add", ends));
+        run(&scratch, &foreign_policy_command("add", ends));
         assert_eq!(kernel.apply(&[create(policy(ends))]), [Err(StepError::SameXfrmPolicy)]);
         assert_eq!(rows(&mut kernel), []);
-        run(&scratch, &foreign("delete", ends)[..SELECTOR]);
-        // It takes the place of ours, which a plan may still want to remove.
+        run(&scratch, &foreign_policy_command("delete", ends)[..SELECTOR_WORDS]);
+        // Another program replaces Tartan's policy. A later step that removes Tartan's policy must not delete the
+        // replacement.
         done(&mut kernel, &[create(policy(ends))]);
         let mut host = kernel.read(&[]).unwrap();
-        run(&scratch, &foreign("update", ends));
+        run(&scratch, &foreign_policy_command("update", ends));
         follow(&mut kernel, &mut host);
         assert!(host.rows.is_empty(), "{:?}", host.rows);
         done(&mut kernel, &[remove(policy(ends))]);
@@ -89,14 +90,14 @@ fn policies_of_others_are_neither_replaced_nor_removed() {
     }
 }
 
-/// A kernel without ESP says so, and has no policy then that would drop all packets.
+/// A kernel without ESP reports `NoEsp`. No policy is created in that case, because it would drop all packets.
 #[test]
 fn a_state_needs_esp_and_a_policy_needs_a_state() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     for (family, ends) in Family::ALL.into_iter().zip(ENDS) {
         let has_esp = kernel.check_esp(family);
-        assert_eq!(rows(&mut kernel), [], "the trial leaves nothing");
+        assert_eq!(rows(&mut kernel), [], "the ESP check leaves no state behind");
         let steps = [create(state(ends, Some(EspKey::new([7; 36])))), create(policy(ends))];
         let answers = kernel.apply(&steps);
         match has_esp {
@@ -116,10 +117,10 @@ fn a_state_needs_esp_and_a_policy_needs_a_state() {
 }
 
 #[test]
-fn whoever_leaves_takes_only_ours_along() {
+fn uninstall_removes_only_tartan_policies() {
     let scratch = Scratch::new();
     done(&mut scratch.kernel(), &ENDS.map(|ends| create(policy(ends))));
-    run(&scratch, &foreign("add", ["192.0.2.1", "192.0.2.3"]));
+    run(&scratch, &foreign_policy_command("add", ["192.0.2.1", "192.0.2.3"]));
     let folder = tempfile::tempdir().unwrap();
     let open = || Remains::open(Pins::new(folder.path(), None));
     let mut remains = netns::run_in(scratch.fd(), open).unwrap().unwrap();
@@ -130,7 +131,7 @@ fn whoever_leaves_takes_only_ours_along() {
     assert!(on(&scratch, &["ip", "xfrm", "policy"]).contains("reqid 7"));
 }
 
-/// Two nodes on one wire, whose interfaces are `up0`. Packets pass.
+/// Creates two nodes connected by a veth pair whose ends are named `up0`, and waits until packets pass.
 fn nodes() -> [Scratch; 2] {
     let nodes = [Scratch::new(), Scratch::new()];
     let up = ifname("up0");
@@ -145,14 +146,14 @@ fn nodes() -> [Scratch; 2] {
     for ends in ENDS {
         let (sender, receiver) = sockets(&nodes, ends);
         receiver.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-        // A link drops everything until the kernel has taken note of its carrier.
+        // A link drops all packets until the kernel has processed its carrier change.
         let is_reached = |_| sender.send(b"first").is_ok() && receiver.recv(&mut [0; 10]).is_ok();
         assert!((0..200).any(is_reached), "{ends:?}");
     }
     nodes
 }
 
-/// A socket of the first node, and one at VXLAN's port of the second that it sends to.
+/// Returns a sending socket on the first node, connected to a receiving socket on the second node's VXLAN port.
 fn sockets(nodes: &[Scratch; 2], [from, to]: [&str; 2]) -> (UdpSocket, UdpSocket) {
     let bind = |node: &Scratch, at: (IpAddr, u16)| {
         netns::run_in(node.fd(), || UdpSocket::bind(at)).unwrap().unwrap()
@@ -162,17 +163,17 @@ fn sockets(nodes: &[Scratch; 2], [from, to]: [&str; 2]) -> (UdpSocket, UdpSocket
     (sender, receiver)
 }
 
-/// The beginning of a VXLAN packet (RFC 7348, section 5).
+/// Builds a VXLAN header with a dummy payload (RFC 7348, section 5).
 fn vxlan(vni: u8) -> Vec<u8> {
     [&[8, 0, 0, 0, 0, 0, vni, 0], &b"a frame"[..]].concat()
 }
 
-/// Whether a datagram from the first node arrives at the second. Another one follows that nothing drops, so that nobody has
-/// to wait for what does not come.
+/// Returns true if a datagram from the first node arrives at the second. It is followed by a marker datagram that is
+/// never dropped, so that detecting a drop needs no timeout.
 fn arrives(nodes: &[Scratch; 2], ends: [&str; 2], datagram: &[u8]) -> bool {
     let (sender, receiver) = sockets(nodes, ends);
     receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    // What is dropped on its way out is refused (EPERM).
+    // Ignore the result: `send` fails with EPERM if the sender's own rules drop the packet.
     let _ = sender.send(datagram);
     sender.send(&vxlan(OTHER_VNI)).unwrap();
     let mut buffer = [0; 100];
@@ -183,9 +184,10 @@ fn arrives(nodes: &[Scratch; 2], ends: [&str; 2], datagram: &[u8]) -> bool {
 const VNI: u8 = 7;
 const OTHER_VNI: u8 = 8;
 
-/// At the sender and at the receiver, without any key, policy or agent. Tunnels of others on the same port stay as they are.
+/// Both the sender and the receiver drop the packets, even without keys, IPsec policies or a running agent. Other
+/// programs' tunnels on the same port are unaffected.
 #[test]
-fn plain_packets_are_dropped_where_they_have_to_be_encrypted() {
+fn unencrypted_packets_are_dropped_where_encryption_is_required() {
     let nodes = nodes();
     let element = |value| Row::Element(Element { table: TableFamily::Inet, value });
     let wanted = [
@@ -213,9 +215,9 @@ fn plain_packets_are_dropped_where_they_have_to_be_encrypted() {
     }
 }
 
-/// As long as not all networks are known, what refuses plain packets comes and does not go.
+/// Until all networks are known, the rules that drop unencrypted packets may be added but are never removed.
 #[test]
-fn plain_packets_stay_refused_until_all_is_known() {
+fn unencrypted_packets_stay_dropped_until_all_networks_are_known() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let ruleset = |parts, refuses_plain| Row::Ruleset(Ruleset { intact: true, parts, refuses_plain });

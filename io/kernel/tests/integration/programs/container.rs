@@ -1,4 +1,4 @@
-//! An agent in a container: its programs are pinned on a BPF file system that the host has mounted.
+//! Tests an agent in a container, which pins its programs on a BPF file system mounted by the host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,12 +7,12 @@ use nix::mount::{MsFlags, mount, umount};
 use nix::sched::{CloneFlags, unshare};
 use tartan_kernel::{BpfError, PROGRAMS, Pins};
 
-use super::harness::{Folder, classifier, guarding, ruleset, turn_to_nftables, within};
+use super::harness::{RunDir, classifier, in_node_namespace, ruleset, start_guarded_pod, switch_to_nftables};
 use crate::common::{Scratch, create, on};
 
-/// Runs with a BPF file system that only this thread sees.
-fn with_mount(run: impl FnOnce(&Scratch, &Folder, &Path) + Send) {
-    within(|scratch, folder| {
+/// Runs a test with a BPF file system that is mounted only for the test's thread.
+fn with_mount(run: impl FnOnce(&Scratch, &RunDir, &Path) + Send) {
+    in_node_namespace(|scratch, folder| {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>).unwrap();
@@ -24,25 +24,25 @@ fn with_mount(run: impl FnOnce(&Scratch, &Folder, &Path) + Send) {
     });
 }
 
-/// What the kernel itself puts in each new BPF file system (`CONFIG_BPF_PRELOAD`).
-const OF_THE_KERNEL: [&str; 2] = ["maps.debug", "progs.debug"];
+/// Files that the kernel itself creates in every new BPF file system (`CONFIG_BPF_PRELOAD`).
+const PRELOADED_PINS: [&str; 2] = ["maps.debug", "progs.debug"];
 
-/// The names of all pins in a folder, without the number of the program.
+/// Returns the sorted names of the pins in a directory, without their program ID suffix.
 fn names(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name());
     let names = entries.map(|name| name.into_string().unwrap());
-    let names = names.filter(|name| !OF_THE_KERNEL.contains(&name.as_str()));
+    let names = names.filter(|name| !PRELOADED_PINS.contains(&name.as_str()));
     let mut names: Vec<String> = names.map(|name| name.split('-').next().unwrap().to_owned()).collect();
     names.sort();
     names
 }
 
 #[test]
-fn programs_are_pinned_in_a_folder_of_a_mounted_file_system_and_removed_without_it() {
+fn pins_on_a_host_mount_are_removed_without_unmounting_it() {
     with_mount(|scratch, folder, host| {
         let pins = || Pins::new(folder.0.path(), Some(host.join("tartan")));
-        // A previous agent had its pins in its run folder.
-        let (kernel, _pod) = guarding(scratch, folder);
+        // Simulate a previous agent that pinned its programs in its run directory.
+        let (kernel, _pod) = start_guarded_pod(scratch, folder);
         drop(kernel);
         assert_eq!(folder.pins().len(), 2);
         folder.map("nodes").pin(host.join("others")).unwrap();
@@ -53,16 +53,16 @@ fn programs_are_pinned_in_a_folder_of_a_mounted_file_system_and_removed_without_
         assert_eq!(folder.pins(), [""; 0]);
         assert!(classifier(scratch).is_some() && pins().is_kept());
         drop(next);
-        turn_to_nftables(scratch, pins(), || ());
+        switch_to_nftables(scratch, pins(), || ());
         assert_eq!(classifier(scratch), None);
         assert_eq!(names(host), ["others"]);
         assert!(!pins().is_kept() && !folder.0.path().join(PROGRAMS).exists());
     });
 }
 
-/// The folder may be the mount point itself, which stays with what others have there.
+/// The pin directory may be the mount point itself. The mount point and other programs' files in it must be kept.
 #[test]
-fn pins_of_others_beside_ours_stay() {
+fn foreign_pins_in_the_same_directory_are_kept() {
     with_mount(|scratch, folder, host| {
         let pins = || Pins::new(folder.0.path(), Some(host.to_owned()));
         let mut kernel = scratch.kernel();
@@ -72,15 +72,15 @@ fn pins_of_others_beside_ours_stay() {
         assert_eq!(names(host), ["denied", "node_ipv4", "node_ipv6"]);
         fs::create_dir(host.join("others")).unwrap();
         drop(kernel);
-        turn_to_nftables(scratch, pins(), || ());
+        switch_to_nftables(scratch, pins(), || ());
         assert_eq!(names(host), ["others"]);
         assert!(!pins().is_kept());
     });
 }
 
 #[test]
-fn nothing_is_mounted_where_a_folder_is_named() {
-    within(|scratch, folder| {
+fn configured_pin_directory_is_never_mounted() {
+    in_node_namespace(|scratch, folder| {
         let named: PathBuf = folder.0.path().join("host/tartan");
         fs::create_dir_all(named.parent().unwrap()).unwrap();
         let pins = Pins::new(folder.0.path(), Some(named.clone()));

@@ -1,4 +1,4 @@
-//! A pod whose link BPF programs guard, and what the tests look at.
+//! Test helpers that set up a pod protected by the anti-spoofing BPF programs, and inspect those programs.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -18,16 +18,16 @@ use crate::common::{Scratch, create, ifname, on, veth};
 pub(crate) const LINK: &str = "tt0123456789ab";
 /// The MAC address of the pod's interface.
 pub(crate) const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x99];
-/// That of the node's end of the link.
+/// The MAC address of the node's end of the veth pair.
 const NODE_MAC: [u8; 6] = [2, 0, 0x5e, 0x10, 0, 1];
-/// The addresses of the node that datagrams go to.
+/// The node's addresses, to which the test datagrams are sent.
 pub(crate) const NODE: [&str; 2] = ["10.1.0.9", "fd00::9"];
 
-/// An agent's run folder with its pins. Unmounted on drop.
-pub(crate) struct Folder(pub(crate) tempfile::TempDir);
+/// An agent's run directory, which holds its BPF pins. The pin directory is unmounted on drop.
+pub(crate) struct RunDir(pub(crate) tempfile::TempDir);
 
-impl Folder {
-    /// The pins of the programs at the node's hook.
+impl RunDir {
+    /// Returns the names of the pins of the programs on the node's netfilter input hook.
     pub(crate) fn pins(&self) -> Vec<String> {
         let entries = fs::read_dir(self.0.path().join(PROGRAMS)).into_iter().flatten();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -36,7 +36,7 @@ impl Folder {
         names
     }
 
-    /// A map of those programs.
+    /// Opens one of the BPF maps of the programs on the netfilter input hook.
     pub(crate) fn map(&self, name: &str) -> MapHandle {
         let pin = self.0.path().join(PROGRAMS).join(&self.pins()[0]);
         let program = libbpf_rs::Link::open(pin).unwrap().info().unwrap().prog_id;
@@ -45,44 +45,44 @@ impl Folder {
         maps.find(|map| map.name() == name).unwrap()
     }
 
-    /// Where an agent with this run folder pins its programs.
-    pub(crate) fn place(&self) -> Pins {
+    /// Returns the location where an agent with this run directory pins its programs.
+    pub(crate) fn pin_location(&self) -> Pins {
         Pins::new(self.0.path(), None)
     }
 
-    /// The kernel driver of an agent that guards by BPF.
+    /// Opens the kernel as an agent that uses the BPF programs would.
     pub(crate) fn kernel(&self, scratch: &Scratch) -> Kernel {
         let mut kernel = scratch.kernel();
-        kernel.use_programs(self.place()).unwrap();
+        kernel.use_programs(self.pin_location()).unwrap();
         kernel
     }
 }
 
-impl Drop for Folder {
+impl Drop for RunDir {
     fn drop(&mut self) {
         let _ = nix::mount::umount(&self.0.path().join(PROGRAMS));
     }
 }
 
-/// All loaded programs, with their maps.
+/// Returns all loaded BPF programs, with their map IDs.
 pub(crate) fn loaded() -> ProgInfoIter {
     ProgInfoIter::with_query_opts(ProgInfoQueryOptions::default().include_map_ids(true))
 }
 
-/// Runs in the network namespace of a scratch, as an agent does in its node's.
-pub(crate) fn within(run: impl FnOnce(&Scratch, &Folder) + Send) {
-    let (scratch, folder) = (Scratch::new(), Folder(tempfile::tempdir().unwrap()));
+/// Runs a test inside a new network namespace that plays the role of the node.
+pub(crate) fn in_node_namespace(run: impl FnOnce(&Scratch, &RunDir) + Send) {
+    let (scratch, folder) = (Scratch::new(), RunDir(tempfile::tempdir().unwrap()));
     netns::run_in(scratch.fd(), || run(&scratch, &folder)).unwrap();
 }
 
-/// The id of the program that guards the pod's link as a classifier.
+/// Returns the ID of the BPF classifier attached to the pod's link, if any.
 pub(crate) fn classifier(scratch: &Scratch) -> Option<u32> {
     let filters = on(scratch, &["tc", "filter", "show", "dev", LINK, "ingress"]);
     let id = filters.split(" id ").nth(1)?;
     Some(id.split_whitespace().next()?.parse().unwrap())
 }
 
-/// The index of the pod's link.
+/// Returns the index of the pod's link.
 pub(crate) fn index(scratch: &Scratch) -> u32 {
     on(scratch, &["cat", &format!("/sys/class/net/{LINK}/ifindex")]).trim().parse().unwrap()
 }
@@ -91,7 +91,7 @@ pub(crate) fn ruleset() -> Row {
     Row::Ruleset(Ruleset { intact: true, parts: Some(Parts::default()), refuses_plain: false })
 }
 
-/// An address that the pod may send from.
+/// Returns the set element that allows the pod to send from an address.
 pub(crate) fn source(address: &str) -> Row {
     element(ElementValue::Source(ifname(LINK), Mac::from_bytes(MAC), address.parse().unwrap()))
 }
@@ -100,16 +100,17 @@ pub(crate) fn element(value: ElementValue) -> Row {
     Row::Element(Element { table: TableFamily::Inet, value })
 }
 
-/// An agent that guards by BPF, and the namespace of a pod that may send from 10.1.0.2.
-pub(crate) fn guarding(scratch: &Scratch, folder: &Folder) -> (Kernel, OwnedFd) {
+/// Starts an agent that uses the BPF programs, and creates a pod that may send from 10.1.0.2. Returns the agent's
+/// kernel handle and the pod's namespace.
+pub(crate) fn start_guarded_pod(scratch: &Scratch, folder: &RunDir) -> (Kernel, OwnedFd) {
     let mut kernel = folder.kernel(scratch);
     kernel.read(&[]).unwrap();
     let name = format!("{}-pod", scratch.name);
     let inside = netns::create(&name).unwrap();
     netns::remove(&name).unwrap();
-    // Packets that the pod's kernel sends on its own would be counted, too.
-    let silent = || fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1");
-    netns::run_in(inside.as_fd(), silent).unwrap().unwrap();
+    // Disable IPv6 in the pod, because packets that its kernel sends on its own would be counted as denied too.
+    let disable_ipv6 = || fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1");
+    netns::run_in(inside.as_fd(), disable_ipv6).unwrap().unwrap();
     let token = kernel.adopt(inside.try_clone().unwrap());
     let link = Row::Link(Link { up: true, ..veth(LINK, token, "eth0") });
     let mac = element(ElementValue::Mac(ifname(LINK), Mac::from_bytes(MAC)));
@@ -119,8 +120,9 @@ pub(crate) fn guarding(scratch: &Scratch, folder: &Folder) -> (Kernel, OwnedFd) 
     (kernel, inside)
 }
 
-/// Lets an agent guard by nftables from now on, and does something just before it writes the rules.
-pub(crate) fn turn_to_nftables(scratch: &Scratch, pins: Pins, before: impl FnOnce()) {
+/// Starts an agent that uses nftables instead of the BPF programs. Calls `before` just before the agent writes the
+/// rules.
+pub(crate) fn switch_to_nftables(scratch: &Scratch, pins: Pins, before: impl FnOnce()) {
     let mut next = scratch.kernel();
     next.use_rules(pins);
     let host = next.read(&[]).unwrap();
@@ -129,7 +131,7 @@ pub(crate) fn turn_to_nftables(scratch: &Scratch, pins: Pins, before: impl FnOnc
     assert_eq!(next.apply(&[Step::Change { from: found, to: ruleset() }]), [Ok(())]);
 }
 
-/// A frame with a datagram to the node.
+/// Builds an Ethernet frame with a UDP datagram addressed to the node.
 pub(crate) fn datagram(mac: [u8; 6], from: &str, port: u16) -> Vec<u8> {
     let ethernet = PacketBuilder::ethernet2(mac, NODE_MAC);
     let ip = match from.parse().unwrap() {
@@ -149,7 +151,7 @@ impl Sender {
         Sender(PacketSocket::open_in(pod.as_fd(), &ifname("eth0")).unwrap())
     }
 
-    /// Returns how many datagrams from these addresses are denied.
+    /// Sends one datagram from each MAC and IP address pair, and returns how many were denied.
     pub(crate) fn denied(&self, kernel: &mut Kernel, frames: &[([u8; 6], &str)]) -> u64 {
         let sum = |kernel: &mut Kernel| kernel.denied().unwrap().iter().map(|d| d.packets).sum::<u64>();
         let before = sum(kernel);
@@ -158,7 +160,7 @@ impl Sender {
         sum(kernel) - before
     }
 
-    /// Whether a forged datagram is denied and counted once, and an honest one passes.
+    /// Returns true if a legitimate datagram passes and a spoofed one is denied and counted once.
     pub(crate) fn is_guarded(&self, kernel: &mut Kernel) -> bool {
         self.denied(kernel, &[(MAC, "10.1.0.2")]) == 0 && self.denied(kernel, &[(MAC, "10.1.0.77")]) == 1
     }

@@ -1,4 +1,4 @@
-//! BPF programs that guard pods and the node, in a real kernel.
+//! Tests the BPF guards, the anti-spoofing programs that protect pod links and the node.
 
 mod container;
 mod harness;
@@ -9,7 +9,8 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use harness::{
-    LINK, MAC, NODE, Sender, classifier, element, guarding, index, ruleset, source, turn_to_nftables, within,
+    LINK, MAC, NODE, Sender, classifier, element, in_node_namespace, index, ruleset, source,
+    start_guarded_pod, switch_to_nftables,
 };
 use libbpf_rs::MapCore;
 use tartan_dataplane::{ElementValue, Protocol, Row, Step};
@@ -18,12 +19,12 @@ use tartan_kernel::{BpfError, PROGRAMS, Pins, netns};
 use crate::common::{Scratch, create, on, remove};
 
 #[test]
-fn a_link_is_up_only_with_its_program_and_gets_it_back() {
-    within(|scratch, folder| {
-        let (mut kernel, _pod) = guarding(scratch, folder);
+fn link_comes_up_with_its_classifier_and_a_removed_one_is_restored() {
+    in_node_namespace(|scratch, folder| {
+        let (mut kernel, _pod) = start_guarded_pod(scratch, folder);
         let first = classifier(scratch).expect("a program at the link");
         assert!(on(scratch, &["ip", "link", "show", LINK]).contains(",UP"));
-        // No chain of nftables has a hook.
+        // The nftables sets are filled, but no chain is attached to a hook.
         let rules = on(scratch, &["nft", "list", "table", "inet", "tartan"]);
         assert!(!rules.contains("hook") && rules.contains("10.1.0.2"), "{rules}");
         for damage in [
@@ -35,7 +36,7 @@ fn a_link_is_up_only_with_its_program_and_gets_it_back() {
             kernel.poll_events();
             assert_eq!(classifier(scratch).as_ref(), Some(&first), "{damage:?}");
         }
-        // Some releases gave links a `clsact` qdisc.
+        // Some earlier releases added a `clsact` qdisc to links.
         on(scratch, &["tc", "qdisc", "del", "dev", LINK, "ingress"]);
         on(scratch, &["tc", "qdisc", "add", "dev", LINK, "clsact"]);
         assert_eq!(classifier(scratch), None);
@@ -44,15 +45,15 @@ fn a_link_is_up_only_with_its_program_and_gets_it_back() {
     });
 }
 
-/// Another process may move a link to another namespace and back. Its classifier does not come along.
+/// Another process may move a link to another namespace and back, which removes the link's classifier.
 #[test]
 fn a_link_that_returns_from_another_namespace_is_guarded() {
-    within(|scratch, folder| {
-        let (mut kernel, inside) = guarding(scratch, folder);
+    in_node_namespace(|scratch, folder| {
+        let (mut kernel, inside) = start_guarded_pod(scratch, folder);
         let (pod, elsewhere) = (Sender::new(&inside), Scratch::new());
         on(scratch, &["ip", "link", "set", LINK, "netns", &elsewhere.name]);
         kernel.poll_events();
-        // Takes its index, so that it gets another one.
+        // Occupy the link's old index, so that the link gets a new one when it returns.
         let previous = index(&elsewhere);
         on(scratch, &["ip", "link", "add", "taker", "index", &previous.to_string(), "type", "bridge"]);
         on(&elsewhere, &["ip", "link", "set", LINK, "netns", &scratch.name]);
@@ -67,8 +68,8 @@ fn a_link_that_returns_from_another_namespace_is_guarded() {
 
 #[test]
 fn packets_pass_while_their_source_is_an_element() {
-    within(|scratch, folder| {
-        let (mut kernel, inside) = guarding(scratch, folder);
+    in_node_namespace(|scratch, folder| {
+        let (mut kernel, inside) = start_guarded_pod(scratch, folder);
         let sender = Sender::new(&inside);
         let denied = |kernel: &mut _, frames: &[_]| sender.denied(kernel, frames);
         let no_mac = [0; 6];
@@ -83,7 +84,7 @@ fn packets_pass_while_their_source_is_an_element() {
         ];
         assert_eq!(denied(&mut kernel, &[(MAC, "10.1.0.2")]), 0);
         assert_eq!(denied(&mut kernel, &foreign), foreign.len() as u64);
-        // The cache holds one address of each family.
+        // The BPF program caches only one address per family, so test with more than that.
         assert_eq!(kernel.apply(&[create(source("10.1.0.3")), create(source("fd00::2"))]), [Ok(()), Ok(())]);
         let own = [(MAC, "10.1.0.2"), (MAC, "10.1.0.3"), (MAC, "fd00::2")];
         assert_eq!(denied(&mut kernel, &own), 0);
@@ -97,7 +98,7 @@ fn packets_pass_while_their_source_is_an_element() {
 
 #[test]
 fn tunnel_packets_pass_while_their_source_is_a_node() {
-    within(|scratch, folder| {
+    in_node_namespace(|scratch, folder| {
         let mut kernel = folder.kernel(scratch);
         kernel.read(&[]).unwrap();
         let node = |address: &str| element(ElementValue::Node(address.parse().unwrap()));
@@ -106,7 +107,7 @@ fn tunnel_packets_pass_while_their_source_is_a_node() {
         let outside = Scratch::new();
         let peer = ["peer", "name", "eth0", "netns", &outside.name];
         on(scratch, &[&["ip", "link", "add", "out0", "type", "veth"], &peer[..]].concat());
-        // All addresses of a family share one slot of the cache.
+        // The addresses of each family are chosen to map to the same slot of the BPF program's cache.
         let [one, same, near] = ["192.0.2.1", "192.0.18.1", "192.1.2.1"];
         let [one6, same6, near6] = ["fd00::201", "fd00::1:201", "fd00::1:0:0:201"];
         let all = [one, same, near, one6, same6, near6];
@@ -119,14 +120,15 @@ fn tunnel_packets_pass_while_their_source_is_a_node() {
         for (at, link) in [(scratch, "out0"), (&outside, "eth0")] {
             on(at, &["ip", "route", "add", "default", "dev", link]);
             on(at, &["ip", "-6", "route", "add", "default", "dev", link]);
-            // The kernel makes them usable from a work queue (net/ipv6/addrconf.c, `addrconf_dad_work`).
-            let patience = Instant::now() + Duration::from_secs(5);
+            // IPv6 addresses become usable asynchronously, from a work queue (net/ipv6/addrconf.c,
+            // `addrconf_dad_work`).
+            let deadline = Instant::now() + Duration::from_secs(5);
             while !on(at, &["ip", "-6", "address", "show", "tentative"]).is_empty() {
-                assert!(Instant::now() < patience, "addresses stay tentative");
+                assert!(Instant::now() < deadline, "addresses stay tentative");
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
-        // Bound once: a process that another test forks may hold a closed socket, and its port, until it calls exec.
+        // Bind only once: a process forked by another test may hold a closed socket, and its port, until it calls exec.
         let receivers = NODE.map(|address| UdpSocket::bind((address, 9999)).unwrap());
         let arrive = || {
             let arrives = |from: &&str| {
@@ -155,7 +157,8 @@ fn tunnel_packets_pass_while_their_source_is_a_node() {
             assert_eq!(arrive(), expected, "{address}");
         }
         assert_eq!(kernel.denied().unwrap().len(), 1);
-        // Without the set, only nodes in the cache are known: those that came while their slot was empty.
+        // After the `nodes` map is emptied, only cached nodes are accepted. A node is cached if its slot was empty when
+        // it was added.
         let nodes = folder.map("nodes");
         nodes.keys().collect::<Vec<_>>().iter().for_each(|key| nodes.delete(key).unwrap());
         assert_eq!(arrive(), [near, near6]);
@@ -164,8 +167,8 @@ fn tunnel_packets_pass_while_their_source_is_a_node() {
 
 #[test]
 fn the_next_agent_replaces_all_programs() {
-    within(|scratch, folder| {
-        let (kernel, _pod) = guarding(scratch, folder);
+    in_node_namespace(|scratch, folder| {
+        let (kernel, _pod) = start_guarded_pod(scratch, folder);
         let before = (folder.pins(), classifier(scratch));
         assert_eq!(before.0.len(), 2);
         drop(kernel);
@@ -176,7 +179,7 @@ fn the_next_agent_replaces_all_programs() {
         assert_eq!(after.0.len(), 2);
         assert!(after.0.iter().all(|pin| !before.0.contains(pin)), "{before:?} {after:?}");
         assert!(after.1.is_some() && after.1 != before.1, "{before:?} {after:?}");
-        // Once more: the priorities at the hook are free again.
+        // Replace the programs again, to check that the hook priorities of the first agent were released.
         drop(next);
         folder.kernel(scratch).read(&[]).unwrap();
         assert_eq!(folder.pins().len(), 2);
@@ -185,10 +188,10 @@ fn the_next_agent_replaces_all_programs() {
 
 #[test]
 fn nftables_replaces_all_programs() {
-    within(|scratch, folder| {
-        let (kernel, _pod) = guarding(scratch, folder);
+    in_node_namespace(|scratch, folder| {
+        let (kernel, _pod) = start_guarded_pod(scratch, folder);
         drop(kernel);
-        turn_to_nftables(scratch, folder.place(), || {
+        switch_to_nftables(scratch, folder.pin_location(), || {
             assert!(classifier(scratch).is_some(), "the rules are not there yet");
         });
         assert_eq!((folder.pins(), classifier(scratch)), (Vec::new(), None));
@@ -200,7 +203,7 @@ fn nftables_replaces_all_programs() {
 
 #[test]
 fn nftables_guards_where_programs_cannot_be_pinned() {
-    within(|scratch, folder| {
+    in_node_namespace(|scratch, folder| {
         let file = folder.0.path().join("file");
         fs::write(&file, "").unwrap();
         let mut kernel = scratch.kernel();
@@ -216,8 +219,8 @@ fn nftables_guards_where_programs_cannot_be_pinned() {
 
 #[test]
 fn removing_the_ruleset_removes_the_programs() {
-    within(|scratch, folder| {
-        let (mut kernel, _pod) = guarding(scratch, folder);
+    in_node_namespace(|scratch, folder| {
+        let (mut kernel, _pod) = start_guarded_pod(scratch, folder);
         assert_eq!(kernel.apply(&[Step::Remove { row: ruleset() }]), [Ok(())]);
         assert_eq!((folder.pins(), classifier(scratch)), (Vec::new(), None));
     });

@@ -1,4 +1,5 @@
-//! Upgrades from release 0.1.0, whose agents guard pods' links at tcx: no forged packet passes while that guard is replaced.
+//! Tests upgrades from release 0.1.0, which attached the anti-spoofing program to pod links with tcx. No spoofed packet
+//! may pass while that program is replaced.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -13,8 +14,8 @@ use libbpf_rs::Program;
 use tartan_kernel::Remains;
 
 use super::harness::{
-    Folder, LINK, MAC, NODE, Sender, classifier, datagram, guarding, index, loaded, source, turn_to_nftables,
-    within,
+    LINK, MAC, NODE, RunDir, Sender, classifier, datagram, in_node_namespace, index, loaded, source,
+    start_guarded_pod, switch_to_nftables,
 };
 use crate::common::{Scratch, create, on};
 
@@ -22,17 +23,17 @@ const HONEST: [&str; 2] = ["10.1.0.2", "fd00::2"];
 const FORGED: [&str; 2] = ["10.1.0.77", "fd00::77"];
 const HONEST_PORT: u16 = 2000;
 const FORGED_PORT: u16 = 2001;
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When the agent that was replacing the guard died.
+/// The point at which a previous agent crashed while replacing the tcx program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Interrupted {
     Never,
-    /// After it attached its classifier, and before it detached the program at tcx.
+    /// After attaching its classifier, but before detaching the tcx program.
     BetweenTheSteps,
 }
 
-/// Datagrams that a pod sends without pause, and the node's sockets that they are for.
+/// A continuous stream of legitimate and spoofed datagrams from a pod, and the node's sockets that receive them.
 struct Traffic {
     honest: [UdpSocket; 2],
     forged: [UdpSocket; 2],
@@ -41,12 +42,12 @@ struct Traffic {
 }
 
 impl Traffic {
-    /// Runs in the node's network namespace.
+    /// Starts sending. Must be called in the node's network namespace.
     fn start(scratch: &Scratch, pod: &OwnedFd) -> Traffic {
         for address in NODE {
             on(scratch, &["ip", "address", "add", address, "dev", "lo", "nodad"]);
         }
-        // The forged addresses have no route, and the guard alone is to deny them.
+        // Disable reverse path filtering, so that only the anti-spoofing filter can drop the spoofed packets.
         for link in ["all", LINK] {
             fs::write(format!("/proc/sys/net/ipv4/conf/{link}/rp_filter"), "0").unwrap();
         }
@@ -71,11 +72,12 @@ impl Traffic {
         Traffic { honest, forged, stop, sender: Some(sender) }
     }
 
-    /// Waits until sockets of both families receive packets that are sent from now on.
+    /// Discards queued packets, then returns true if both the IPv4 and the IPv6 socket receive a new one before the
+    /// timeout.
     fn arrives(sockets: &[UdpSocket; 2]) -> bool {
         let receives = |socket: &UdpSocket| socket.recv(&mut [0]).is_ok();
         sockets.iter().for_each(|socket| while receives(socket) {});
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         sockets.iter().all(|socket| {
             while Instant::now() < deadline {
                 if receives(socket) {
@@ -101,8 +103,8 @@ impl Drop for Traffic {
     }
 }
 
-/// Attaches a loaded program at tcx of the pod's link.
-fn attach_at_tcx(scratch: &Scratch, folder: &Folder, program: u32) {
+/// Attaches a loaded program to the pod's link with tcx.
+fn attach_at_tcx(scratch: &Scratch, folder: &RunDir, program: u32) {
     let tool = folder.0.path().join("tcx");
     if !tool.exists() {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/integration/programs/tcx.c");
@@ -112,9 +114,10 @@ fn attach_at_tcx(scratch: &Scratch, folder: &Folder, program: u32) {
     on(scratch, &[tool.to_str().unwrap(), &program.to_string(), &index(scratch).to_string()]);
 }
 
-/// Leaves a pod's link as agents of 0.1.0 do, with a program at tcx and none as a classifier. Returns the program's id.
-fn leave_at_tcx(scratch: &Scratch, folder: &Folder, interrupted: Interrupted) -> (u32, OwnedFd) {
-    let (mut kernel, pod) = guarding(scratch, folder);
+/// Sets up a pod's link as release 0.1.0 did, with a tcx program and no classifier. Returns the program's ID and the
+/// pod's namespace.
+fn set_up_tcx_guard(scratch: &Scratch, folder: &RunDir, interrupted: Interrupted) -> (u32, OwnedFd) {
+    let (mut kernel, pod) = start_guarded_pod(scratch, folder);
     assert_eq!(kernel.apply(&[create(source("fd00::2"))]), [Ok(())]);
     drop(kernel);
     let program = classifier(scratch).unwrap();
@@ -131,9 +134,10 @@ fn leave_at_tcx(scratch: &Scratch, folder: &Folder, interrupted: Interrupted) ->
     (program, pod)
 }
 
-/// Whether a program is unloaded, as nothing holds it any more. The kernel does that in the background.
+/// Waits for a program to be unloaded, and returns false on timeout. The kernel unloads a program asynchronously after
+/// its last reference is dropped.
 fn is_unloaded(program: u32) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while loaded().any(|info| info.id == program) {
         if Instant::now() > deadline {
             return false;
@@ -143,11 +147,12 @@ fn is_unloaded(program: u32) -> bool {
     true
 }
 
-/// Replaces a guard at tcx while the pod sends. No forged packet arrives, and honest ones do as long as there is a link.
-fn replace_guard(keeps_link: bool, replace: impl Fn(&Scratch, &Folder) + Send + Sync) {
+/// Replaces the tcx program while the pod is sending. Asserts that no spoofed packet arrives, and that legitimate
+/// packets still arrive if the link is kept.
+fn replace_guard(keeps_link: bool, replace: impl Fn(&Scratch, &RunDir) + Send + Sync) {
     for interrupted in [Interrupted::Never, Interrupted::BetweenTheSteps] {
-        within(|scratch, folder| {
-            let (program, pod) = leave_at_tcx(scratch, folder, interrupted);
+        in_node_namespace(|scratch, folder| {
+            let (program, pod) = set_up_tcx_guard(scratch, folder, interrupted);
             let traffic = Traffic::start(scratch, &pod);
             assert!(Traffic::arrives(&traffic.honest), "{interrupted:?}");
             replace(scratch, folder);
@@ -160,8 +165,8 @@ fn replace_guard(keeps_link: bool, replace: impl Fn(&Scratch, &Folder) + Send + 
 
 #[test]
 fn forged_packets_would_arrive_without_a_guard() {
-    within(|scratch, folder| {
-        let (program, pod) = leave_at_tcx(scratch, folder, Interrupted::Never);
+    in_node_namespace(|scratch, folder| {
+        let (program, pod) = set_up_tcx_guard(scratch, folder, Interrupted::Never);
         let traffic = Traffic::start(scratch, &pod);
         assert!(Traffic::arrives(&traffic.honest));
         traffic.assert_nothing_forged_arrived();
@@ -181,7 +186,7 @@ fn a_classifier_replaces_the_guard_at_tcx() {
 #[test]
 fn nftables_replaces_the_guard_at_tcx() {
     replace_guard(true, |scratch, folder| {
-        turn_to_nftables(scratch, folder.place(), || ());
+        switch_to_nftables(scratch, folder.pin_location(), || ());
         assert_eq!(classifier(scratch), None);
     });
 }
@@ -189,7 +194,7 @@ fn nftables_replaces_the_guard_at_tcx() {
 #[test]
 fn uninstalling_removes_the_guard_at_tcx_with_its_link() {
     replace_guard(false, |_, folder| {
-        let mut remains = Remains::open(folder.place()).unwrap();
+        let mut remains = Remains::open(folder.pin_location()).unwrap();
         let found = remains.find().unwrap();
         assert!(remains.take_away(&found).iter().all(Result::is_ok));
         assert!(remains.find().unwrap().is_empty() && folder.pins().is_empty());

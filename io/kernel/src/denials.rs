@@ -1,6 +1,4 @@
 //! What policies refused or log: the kernel's packet log (nfnetlink_log), where the table of policies puts it.
-//!
-//! The numbers are those of linux/netfilter/nfnetlink_log.h.
 
 mod parse;
 
@@ -13,15 +11,13 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Denial;
 
 use crate::nft::LOG_GROUP;
+use crate::nft::uapi::*;
 use crate::rtnl::{self, DATAGRAM, Messages, outcome};
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused, netns};
 
-/// NFNL_SUBSYS_ULOG.
-const LOG: u16 = 4 << 8;
-/// NFULNL_MSG_PACKET, NFULNL_MSG_CONFIG.
-const PACKET: u16 = LOG;
-const CONFIG: u16 = LOG | 1;
+const PACKET: u16 = message_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_PACKET);
+const CONFIG: u16 = message_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_CONFIG);
 /// Bytes of each packet: an IPv6 header with some extensions, and what tells the ports.
 const COPIED: u32 = 128;
 /// How long the kernel gathers, in hundredths of a second, and how many packets at most.
@@ -87,15 +83,23 @@ impl DenialLog {
 
     /// Binds the socket to the group, and says what is wanted of each packet.
     fn bind_group(&mut self) -> Result<(), KernelError> {
-        const BIND: &[u8] = &[1];
-        /// NFULNL_COPY_PACKET.
-        const COPY_PACKET: u8 = 2;
         let mut mode = COPIED.to_be_bytes().to_vec();
-        mode.extend([COPY_PACKET, 0]);
-        let attributes =
-            Attributes::default().bytes(1, BIND).bytes(2, &mode).number(4, GATHERED_FOR).number(5, TOGETHER);
+        mode.extend([NFULNL_COPY_PACKET, 0]);
+        let attributes = Attributes::default()
+            .bytes(NFULA_CFG_CMD, &[NFULNL_CFG_CMD_BIND])
+            .bytes(NFULA_CFG_MODE, &mode)
+            .number(NFULA_CFG_TIMEOUT, GATHERED_FOR)
+            .number(NFULA_CFG_QTHRESH, TOGETHER);
         let mut bytes = Vec::new();
-        wire::message(&mut bytes, CONFIG, NLM_F_REQUEST | NLM_F_ACK, 1, 0, LOG_GROUP, &attributes);
+        wire::message(
+            &mut bytes,
+            CONFIG,
+            NLM_F_REQUEST | NLM_F_ACK,
+            1,
+            NFPROTO_UNSPEC,
+            LOG_GROUP,
+            &attributes,
+        );
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;

@@ -4,30 +4,23 @@ use etherparse::LaxIpSlice;
 use tartan_dataplane::Denial;
 use tartan_dataplane::policy::Direction;
 
+use crate::nft::uapi::*;
 use crate::nft::{LOG_GROUP, log_prefix};
 use crate::wire::{self, find};
 
-const ICMP: u8 = 1;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
-const ICMPV6: u8 = 58;
-const SCTP: u8 = 132;
-
 /// What is behind the netlink header of a message, if it is about a packet that was refused and whose ends can be read.
 pub(super) fn denial(payload: &[u8]) -> Option<Denial> {
-    const PACKET: u16 = 9;
-    const PREFIX: u16 = 10;
     // Family, version and group (struct nfgenmsg).
     let (head, body) = payload.split_first_chunk::<4>()?;
     let [_, _, group @ ..] = *head;
     if u16::from_be_bytes(group) != LOG_GROUP {
         return None;
     }
-    let prefix = find(body, PREFIX).and_then(wire::text)?;
+    let prefix = find(body, NFULA_PREFIX).and_then(wire::text)?;
     let all = [true, false].into_iter().flat_map(|is_refused| Direction::ALL.map(|it| (it, is_refused)));
     let mut all = all.filter(|(direction, is_refused)| log_prefix(*direction, *is_refused) == prefix);
     let (direction, is_refused) = all.next()?;
-    packet(direction, !is_refused, find(body, PACKET)?)
+    packet(direction, !is_refused, find(body, NFULA_PAYLOAD)?)
 }
 
 fn packet(direction: Direction, is_logged: bool, bytes: &[u8]) -> Option<Denial> {
@@ -41,11 +34,11 @@ fn packet(direction: Direction, is_logged: bool, bytes: &[u8]) -> Option<Denial>
     let (source_port, destination_port, icmp_type) = match protocol {
         // The first bytes of a later fragment are no header.
         _ if payload.fragmented => (None, None, None),
-        TCP | UDP | SCTP => {
+        IPPROTO_TCP | IPPROTO_UDP | IPPROTO_SCTP => {
             let ([a, b, c, d], _) = payload.payload.split_first_chunk::<4>()?;
             (Some(u16::from_be_bytes([*a, *b])), Some(u16::from_be_bytes([*c, *d])), None)
         }
-        ICMP | ICMPV6 => (None, None, Some(*payload.payload.first()?)),
+        IPPROTO_ICMP | IPPROTO_ICMPV6 => (None, None, Some(*payload.payload.first()?)),
         _ => (None, None, None),
     };
     Some(Denial {

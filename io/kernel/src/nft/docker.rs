@@ -8,9 +8,10 @@ use tartan_dataplane::PASSING;
 use tartan_model::Family;
 
 use super::encode::{counter, expression, verdict};
+use super::foreign;
 use super::ruleset::{first, garbled};
 use super::socket::{self, Batch, Nftables};
-use super::{foreign, kind};
+use super::uapi::*;
 use crate::rtnl::Message;
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused};
@@ -22,10 +23,6 @@ const CHAIN: &str = "DOCKER-USER";
 const FORWARD: &str = "FORWARD";
 /// Identifies the rule, also after `iptables-restore` has encoded it in another way.
 const COMMENT: &str = "tartan";
-/// The length of a comment (linux/netfilter/xt_comment.h, `XT_MAX_COMMENT_LEN`).
-const COMMENT_LENGTH: usize = 256;
-/// The attribute by which a rule is named (NFTA_RULE_HANDLE).
-const HANDLE: u16 = 3;
 
 /// Says whether the rule is in the chain of IPv4 and in that of IPv6; None where there is no such chain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,8 +36,8 @@ impl UserChains {
     pub(super) fn read(nft: &mut Nftables) -> Result<UserChains, KernelError> {
         let mut chains = UserChains::default();
         for (has_rule, family) in chains.0.iter_mut().zip(Family::ALL) {
-            let named = Attributes::default().text(1, TABLE).text(3, CHAIN);
-            if nft.has(kind::GETCHAIN, foreign::number_of(family), &named)? {
+            let named = Attributes::default().text(NFTA_CHAIN_TABLE, TABLE).text(NFTA_CHAIN_NAME, CHAIN);
+            if nft.has(NFT_MSG_GETCHAIN, foreign::number_of(family), &named)? {
                 *has_rule = Some(accepts(nft, family)?);
             }
         }
@@ -61,7 +58,7 @@ impl UserChains {
                 continue;
             }
             let mut batch = Batch::default();
-            batch.push_number(kind::NEWRULE, foreign::number_of(family), NLM_F_CREATE, rule());
+            batch.push_number(NFT_MSG_NEWRULE, foreign::number_of(family), NLM_F_CREATE, rule());
             match nft.commit(&batch).map_err(first) {
                 Ok(()) => *has_rule = Some(true),
                 Err(refused) => {
@@ -80,22 +77,25 @@ impl UserChains {
 pub(super) fn filters(nft: &mut Nftables, family: Family) -> Result<bool, KernelError> {
     let mut has = |chain| {
         nft.has(
-            kind::GETCHAIN,
+            NFT_MSG_GETCHAIN,
             foreign::number_of(family),
-            &Attributes::default().text(1, TABLE).text(3, chain),
+            &Attributes::default().text(NFTA_CHAIN_TABLE, TABLE).text(NFTA_CHAIN_NAME, chain),
         )
     };
     Ok(has(CHAIN)? && has(FORWARD)?)
 }
 
-/// Sets the policy of `FORWARD` to DROP, which is 0 (NFTA_CHAIN_POLICY).
+/// Sets the policy of `FORWARD` to DROP.
 ///
 /// # Errors
 /// When the kernel refuses.
 pub(super) fn drop_by_default(nft: &mut Nftables, family: Family) -> Result<(), Refused> {
     let mut batch = Batch::default();
-    let chain = Attributes::default().text(1, TABLE).text(3, FORWARD).number(5, 0);
-    batch.push_number(kind::NEWCHAIN, foreign::number_of(family), 0, chain);
+    let chain = Attributes::default()
+        .text(NFTA_CHAIN_TABLE, TABLE)
+        .text(NFTA_CHAIN_NAME, FORWARD)
+        .number(NFTA_CHAIN_POLICY, NF_DROP.cast_unsigned());
+    batch.push_number(NFT_MSG_NEWCHAIN, foreign::number_of(family), 0, chain);
     nft.commit(&batch).map_err(first)
 }
 
@@ -114,8 +114,8 @@ pub(crate) fn accepts(nft: &mut Nftables, family: Family) -> Result<bool, Kernel
 pub(crate) fn remove(nft: &mut Nftables, family: Family) -> Result<(), Refused> {
     let mut batch = Batch::default();
     for handle in handles(nft, family).map_err(|error| garbled(&error))? {
-        let attributes = in_chain().bytes(HANDLE, &handle);
-        batch.push_number(kind::DELRULE, foreign::number_of(family), 0, attributes);
+        let attributes = in_chain().bytes(NFTA_RULE_HANDLE, &handle);
+        batch.push_number(NFT_MSG_DELRULE, foreign::number_of(family), 0, attributes);
     }
     nft.commit(&batch).map_err(first)
 }
@@ -129,8 +129,8 @@ pub(crate) fn place(family: Family) -> String {
 /// Whether a notification is about the chain, a rule in it, or the chain `FORWARD`.
 pub(super) fn is_concerned(message: &Message<'_>) -> bool {
     let (attribute, chains): (u16, &[&str]) = match socket::kind_of(message) {
-        Some(kind::NEWCHAIN | kind::DELCHAIN) => (3, &[CHAIN, FORWARD]),
-        Some(kind::NEWRULE | kind::DELRULE) => (2, &[CHAIN]),
+        Some(NFT_MSG_NEWCHAIN | NFT_MSG_DELCHAIN) => (NFTA_CHAIN_NAME, &[CHAIN, FORWARD]),
+        Some(NFT_MSG_NEWRULE | NFT_MSG_DELRULE) => (NFTA_RULE_CHAIN, &[CHAIN]),
         _ => return false,
     };
     let is_about = |body: &[u8]| text(body, attribute).is_some_and(|chain| chains.contains(&chain));
@@ -140,31 +140,30 @@ pub(super) fn is_concerned(message: &Message<'_>) -> bool {
 
 /// Whether a rule is ours.
 pub(super) fn is_ours(rule: &[u8]) -> bool {
-    const EXPRESSIONS: u16 = 4;
     // Tables may have tens of thousands of rules: most are not looked into.
-    let is_there = text(rule, 2) == Some(CHAIN) && is_in_table(rule);
+    let is_there = text(rule, NFTA_RULE_CHAIN) == Some(CHAIN) && is_in_table(rule);
     is_there
-        && wire::attributes(wire::find(rule, EXPRESSIONS).unwrap_or_default()).any(|(_, one)| {
-            let data = wire::find(one, 2).unwrap_or_default();
-            text(one, 1) == Some("match")
-                && text(data, 1) == Some("comment")
-                && text(data, 3) == Some(COMMENT)
+        && wire::attributes(wire::find(rule, NFTA_RULE_EXPRESSIONS).unwrap_or_default()).any(|(_, one)| {
+            let data = wire::find(one, NFTA_EXPR_DATA).unwrap_or_default();
+            text(one, NFTA_EXPR_NAME) == Some("match")
+                && text(data, NFTA_MATCH_NAME) == Some("comment")
+                && text(data, NFTA_MATCH_INFO) == Some(COMMENT)
         })
 }
 
 /// The handles of our rules in the chain of a family.
 fn handles(nft: &mut Nftables, family: Family) -> Result<Vec<Vec<u8>>, KernelError> {
-    nft.dump_number(kind::GETRULE, foreign::number_of(family), &in_chain(), usize::MAX, |rule| {
-        wire::find(rule, HANDLE).filter(|_| is_ours(rule)).map(<[u8]>::to_vec)
+    nft.dump_number(NFT_MSG_GETRULE, foreign::number_of(family), &in_chain(), usize::MAX, |rule| {
+        wire::find(rule, NFTA_RULE_HANDLE).filter(|_| is_ours(rule)).map(<[u8]>::to_vec)
     })
 }
 
 fn in_chain() -> Attributes {
-    Attributes::default().text(1, TABLE).text(2, CHAIN)
+    Attributes::default().text(NFTA_RULE_TABLE, TABLE).text(NFTA_RULE_CHAIN, CHAIN)
 }
 
 fn is_in_table(body: &[u8]) -> bool {
-    text(body, 1) == Some(TABLE)
+    text(body, NFTA_TABLE_NAME) == Some(TABLE)
 }
 
 fn text(body: &[u8], kind: u16) -> Option<&str> {
@@ -177,16 +176,23 @@ fn rule() -> Attributes {
     let bits = PASSING.to_ne_bytes();
     let mark = [bits, bits, [0; 4], [0; 4]].concat();
     let mut comment = COMMENT.as_bytes().to_vec();
-    comment.resize(COMMENT_LENGTH, 0);
+    comment.resize(XT_MAX_COMMENT_LEN, 0);
     let expressions =
-        [matching("mark", 1, &mark), matching("comment", 0, &comment), counter(), verdict(1, None)];
-    let list = expressions.into_iter().fold(Attributes::default(), |list, one| list.nested(1, one));
-    in_chain().nested(4, list)
+        [matching("mark", 1, &mark), matching("comment", 0, &comment), counter(), verdict(NF_ACCEPT, None)];
+    let list =
+        expressions.into_iter().fold(Attributes::default(), |list, one| list.nested(NFTA_LIST_ELEM, one));
+    in_chain().nested(NFTA_RULE_EXPRESSIONS, list)
 }
 
 /// A match of x_tables (NFTA_MATCH_): its name, its revision, and what it is asked.
 fn matching(name: &str, revision: u32, asked: &[u8]) -> Attributes {
-    expression("match", Attributes::default().text(1, name).number(2, revision).bytes(3, asked))
+    expression(
+        "match",
+        Attributes::default()
+            .text(NFTA_MATCH_NAME, name)
+            .number(NFTA_MATCH_REV, revision)
+            .bytes(NFTA_MATCH_INFO, asked),
+    )
 }
 
 #[cfg(test)]
@@ -197,10 +203,10 @@ mod tests {
     fn our_rule_is_known_by_its_place_and_comment() {
         assert!(is_ours(rule().as_bytes()));
         let expressions = |comment: &[u8]| {
-            let list = Attributes::default().nested(1, matching("comment", 0, comment));
-            Attributes::default().nested(4, list)
+            let list = Attributes::default().nested(NFTA_LIST_ELEM, matching("comment", 0, comment));
+            Attributes::default().nested(NFTA_RULE_EXPRESSIONS, list)
         };
-        let elsewhere = Attributes::default().text(1, TABLE).text(2, "FORWARD");
+        let elsewhere = Attributes::default().text(NFTA_RULE_TABLE, TABLE).text(NFTA_RULE_CHAIN, "FORWARD");
         for (place, comment, is) in [
             (in_chain(), COMMENT, true),
             (in_chain(), "tartan and others", false),
@@ -208,7 +214,7 @@ mod tests {
             (elsewhere, COMMENT, false),
         ] {
             let mut text = comment.as_bytes().to_vec();
-            text.resize(COMMENT_LENGTH, 0);
+            text.resize(XT_MAX_COMMENT_LEN, 0);
             let rule = [place.as_bytes(), expressions(&text).as_bytes()].concat();
             assert_eq!(is_ours(&rule), is, "{comment:?}");
         }

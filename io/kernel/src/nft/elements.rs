@@ -7,20 +7,12 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Element, ElementValue, Protocol, TABLE};
 use tartan_model::{Cidr, Family, IfName, Mac, Vni};
 
-use super::kind;
 use super::socket::Batch;
+use super::uapi::*;
 use crate::wire::{self, Attributes, address, octets};
 
 /// How many elements go into one message: its list must fit an attribute of 64 KiB.
 const IN_A_MESSAGE: usize = 500;
-const LIST: u16 = 1;
-const KEY: u16 = 1;
-const DATA: u16 = 2;
-const KEY_END: u16 = 10;
-const VALUE: u16 = 1;
-const TABLE_NAME: u16 = 1;
-const SET_NAME: u16 = 2;
-const ELEMENTS: u16 = 3;
 
 /// Puts elements in or takes them out, those of one set that follow each other in one message.
 pub(super) fn write(batch: &mut Batch, put: bool, elements: &[&Element]) {
@@ -34,47 +26,56 @@ pub(super) fn write(batch: &mut Batch, put: bool, elements: &[&Element]) {
 /// The same for elements of one set; gives the position of the message.
 pub(super) fn write_some(batch: &mut Batch, put: bool, elements: &[&Element]) -> Option<usize> {
     let first = elements.first()?;
-    let list =
-        elements.iter().fold(Attributes::default(), |list, element| list.nested(LIST, keys(&element.value)));
-    let attributes = Attributes::default().text(TABLE_NAME, TABLE).text(SET_NAME, first.value.set());
-    let (kind, flags) = if put { (kind::NEWSETELEM, NLM_F_CREATE) } else { (kind::DELSETELEM, 0) };
-    Some(batch.push(kind, first.table, flags, attributes.nested(ELEMENTS, list)))
+    let list = elements
+        .iter()
+        .fold(Attributes::default(), |list, element| list.nested(NFTA_LIST_ELEM, keys(&element.value)));
+    let attributes = Attributes::default()
+        .text(NFTA_SET_ELEM_LIST_TABLE, TABLE)
+        .text(NFTA_SET_ELEM_LIST_SET, first.value.set());
+    let (kind, flags) = if put { (NFT_MSG_NEWSETELEM, NLM_F_CREATE) } else { (NFT_MSG_DELSETELEM, 0) };
+    Some(batch.push(kind, first.table, flags, attributes.nested(NFTA_SET_ELEM_LIST_ELEMENTS, list)))
 }
 
 /// The key of an element, where a range ends, and the value of a map.
 fn keys(member: &ElementValue) -> Attributes {
-    let value = |bytes: &[u8]| Attributes::default().bytes(VALUE, bytes);
-    let key = |bytes: &[u8]| Attributes::default().nested(KEY, value(bytes));
+    let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
+    let key = |bytes: &[u8]| Attributes::default().nested(NFTA_SET_ELEM_KEY, value(bytes));
     let ranges = |from: &Cidr, to: &Cidr| {
         let pair = |from, to| [octets(from), octets(to)].concat();
-        key(&pair(from.first(), to.first())).nested(KEY_END, value(&pair(from.last(), to.last())))
+        key(&pair(from.first(), to.first()))
+            .nested(NFTA_SET_ELEM_KEY_END, value(&pair(from.last(), to.last())))
     };
     match member {
         ElementValue::Masquerade(from, to)
         | ElementValue::NoMasquerade(from, to)
         | ElementValue::CrossNetwork(from, to) => ranges(from, to),
         ElementValue::EncryptedRange(range) => ranges(range, range),
-        ElementValue::Receiver(_, _, tag) => key(&encode(member)).nested(DATA, value(&tag.octets())),
-        ElementValue::HostPort { to, .. } => {
-            key(&encode(member)).nested(DATA, value(&[octets(to.ip()), padded_port(to.port())].concat()))
+        ElementValue::Receiver(_, _, tag) => {
+            key(&encode(member)).nested(NFTA_SET_ELEM_DATA, value(&tag.octets()))
         }
+        ElementValue::HostPort { to, .. } => key(&encode(member))
+            .nested(NFTA_SET_ELEM_DATA, value(&[octets(to.ip()), padded_port(to.port())].concat())),
         _ => key(&encode(member)),
     }
 }
 
 /// The elements in a message, and the set's name.
 pub(super) fn listed(body: &[u8]) -> Option<(&str, impl Iterator<Item = &[u8]>)> {
-    let set = wire::text(wire::find(body, SET_NAME)?)?;
-    let list = wire::find(body, ELEMENTS).unwrap_or_default();
+    let set = wire::text(wire::find(body, NFTA_SET_ELEM_LIST_SET)?)?;
+    let list = wire::find(body, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
     Some((set, wire::attributes(list).map(|(_, element)| element)))
 }
 
 /// What an element of a set of ours says.
 pub(super) fn member(set: &str, element: &[u8]) -> Option<ElementValue> {
-    let key = wire::find(wire::find(element, KEY)?, VALUE)?;
+    let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
     let link = || if_name(key.get(..16)?);
     let mac = || Some(Mac::from_bytes(*key.get(16..)?.first_chunk()?));
-    let tag = || Some(Ipv4Addr::from(*wire::find(wire::find(element, DATA)?, VALUE)?.first_chunk::<4>()?));
+    let tag = || {
+        Some(Ipv4Addr::from(
+            *wire::find(wire::find(element, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VALUE)?.first_chunk::<4>()?,
+        ))
+    };
     Some(match set {
         "receivers_ipv4" => ElementValue::Receiver(link()?, Family::Ipv4, tag()?),
         "receivers_ipv6" => ElementValue::Receiver(link()?, Family::Ipv6, tag()?),
@@ -91,15 +92,17 @@ pub(super) fn member(set: &str, element: &[u8]) -> Option<ElementValue> {
         "host_ports_ipv6" => return host_port(element, 16),
         "any_host_ports_ipv4" | "any_host_ports_ipv6" => return host_port(element, 0),
         "itself_ipv4" | "itself_ipv6" => ElementValue::Itself(address(key.get(..key.len() / 2)?)?),
-        _ => return pair(set, key, wire::find(wire::find(element, KEY_END)?, VALUE)?),
+        _ => {
+            return pair(set, key, wire::find(wire::find(element, NFTA_SET_ELEM_KEY_END)?, NFTA_DATA_VALUE)?);
+        }
     })
 }
 
 /// A port of the node, whose key begins with an address of this length.
 fn host_port(element: &[u8], length: usize) -> Option<ElementValue> {
-    let value = |kind| wire::find(wire::find(element, kind)?, VALUE);
-    let (of, key) = value(KEY)?.split_at_checked(length)?;
-    let (to, to_port) = value(DATA)?.split_last_chunk::<4>()?;
+    let value = |kind| wire::find(wire::find(element, kind)?, NFTA_DATA_VALUE);
+    let (of, key) = value(NFTA_SET_ELEM_KEY)?.split_at_checked(length)?;
+    let (to, to_port) = value(NFTA_SET_ELEM_DATA)?.split_last_chunk::<4>()?;
     Some(ElementValue::HostPort {
         protocol: protocol(key)?,
         address: if of.is_empty() { None } else { Some(address(of)?) },
@@ -127,12 +130,10 @@ fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
 
 /// An interface, with the packets and bytes counted for it.
 pub(super) fn counted(element: &[u8]) -> Option<(IfName, u64, u64)> {
-    const EXPRESSION: u16 = 7;
-    const OF_EXPRESSION: u16 = 2;
-    let key = wire::find(wire::find(element, KEY)?, VALUE)?;
-    let counter = wire::find(wire::find(element, EXPRESSION)?, OF_EXPRESSION)?;
+    let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
+    let counter = wire::find(wire::find(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
     let number = |kind| wire::find(counter, kind).and_then(wire::long);
-    Some((if_name(key)?, number(2)?, number(1)?))
+    Some((if_name(key)?, number(NFTA_COUNTER_PACKETS)?, number(NFTA_COUNTER_BYTES)?))
 }
 
 fn encode(member: &ElementValue) -> Vec<u8> {
@@ -202,12 +203,12 @@ fn vni(bytes: &[u8]) -> Option<Vni> {
 
 /// The table of elements of a set, to be dumped.
 pub(super) fn of_set(set: &str) -> Attributes {
-    Attributes::default().text(TABLE_NAME, TABLE).text(SET_NAME, set)
+    Attributes::default().text(NFTA_SET_ELEM_LIST_TABLE, TABLE).text(NFTA_SET_ELEM_LIST_SET, set)
 }
 
 /// Whether a message is about a table of ours.
 pub(super) fn is_ours(body: &[u8]) -> bool {
-    wire::find(body, TABLE_NAME).and_then(wire::text) == Some(TABLE)
+    wire::find(body, NFTA_TABLE_NAME).and_then(wire::text) == Some(TABLE)
 }
 
 /// The element of a table.

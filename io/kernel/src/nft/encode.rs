@@ -6,8 +6,8 @@ use tartan_dataplane::nftables::{
 };
 use tartan_model::Family;
 
-use super::kind;
 use super::socket::Batch;
+use super::uapi::*;
 use crate::wire::Attributes;
 
 /// How long an element that packets put in is kept after the last of them, in milliseconds: a day.
@@ -15,50 +15,42 @@ const REMEMBER: u64 = 24 * 60 * 60 * 1000;
 /// How many elements packets may put into a set. The kernel makes room for all of them when the set is made, and looks through all of
 /// that room whenever it is read.
 const MOST_COUNTED: u32 = 8_191;
-/// The first of the registers of four bytes (NFT_REG32_00).
-pub(super) const FIRST_REGISTER: u32 = 8;
-/// The type of this host's own addresses (RTN_LOCAL).
-pub(super) const LOCAL: u32 = 2;
-/// NFT_META_PRIORITY.
-const PRIORITY: u32 = 2;
-/// How values are compared (NFT_CMP_EQ, NFT_CMP_NEQ).
-pub(super) const EQUAL: u32 = 0;
-pub(super) const NOT_EQUAL: u32 = 1;
 
 impl Batch {
     /// Makes a table, or changes its flags.
     pub fn add_table(&mut self, family: TableFamily, name: &str, flags: u32) -> usize {
-        let attributes = Attributes::default().text(1, name).number(2, flags);
-        self.push(kind::NEWTABLE, family, NLM_F_CREATE, attributes)
+        let attributes = Attributes::default().text(NFTA_TABLE_NAME, name).number(NFTA_TABLE_FLAGS, flags);
+        self.push(NFT_MSG_NEWTABLE, family, NLM_F_CREATE, attributes)
     }
 
     /// Takes a table away with all that is in it. It must be there.
     pub fn delete_table(&mut self, family: TableFamily, name: &str) -> usize {
-        self.push(kind::DELTABLE, family, 0, Attributes::default().text(1, name))
+        self.push(NFT_MSG_DELTABLE, family, 0, Attributes::default().text(NFTA_TABLE_NAME, name))
     }
 
     /// Takes all rules out of a table.
     pub fn clear_table(&mut self, table: &Table) {
-        self.push(kind::DELRULE, table.family, 0, Attributes::default().text(1, &table.name));
+        self.push(NFT_MSG_DELRULE, table.family, 0, Attributes::default().text(NFTA_RULE_TABLE, &table.name));
     }
 
     /// Takes a chain away that nothing jumps to. It must be there.
     pub fn delete_chain(&mut self, table: &Table, chain: &str) {
-        let attributes = Attributes::default().text(1, &table.name).text(3, chain);
-        self.push(kind::DELCHAIN, table.family, 0, attributes);
+        let attributes =
+            Attributes::default().text(NFTA_CHAIN_TABLE, &table.name).text(NFTA_CHAIN_NAME, chain);
+        self.push(NFT_MSG_DELCHAIN, table.family, 0, attributes);
     }
 
     /// Makes what is in a table. Rules that are there go.
     pub fn fill_table(&mut self, table: &Table) {
         self.clear_table(table);
         for set in &table.sets {
-            self.push(kind::NEWSET, table.family, NLM_F_CREATE, encode_set(&table.name, set));
+            self.push(NFT_MSG_NEWSET, table.family, NLM_F_CREATE, encode_set(&table.name, set));
         }
         for chain in &table.chains {
-            self.push(kind::NEWCHAIN, table.family, NLM_F_CREATE, encode_chain(table, chain));
+            self.push(NFT_MSG_NEWCHAIN, table.family, NLM_F_CREATE, encode_chain(table, chain));
             for rule in &chain.rules {
                 let attributes = encode_rule(&table.name, &chain.name, rule);
-                self.push(kind::NEWRULE, table.family, NLM_F_CREATE | NLM_F_APPEND, attributes);
+                self.push(NFT_MSG_NEWRULE, table.family, NLM_F_CREATE | NLM_F_APPEND, attributes);
             }
         }
     }
@@ -73,36 +65,38 @@ const PORT_AND_VNI: [u8; 78] = *b"\x00\x04\x00\x00\x00\x00\x03\x46\x00\x04\x0d\x
 fn encode_set(table: &str, set: &Set) -> Attributes {
     let flags = match set.holds {
         Holds::Keys => 0,
-        // NFT_SET_INTERVAL | NFT_SET_CONCAT
-        Holds::Ranges => 0x4 | 0x80,
-        // NFT_SET_TIMEOUT | NFT_SET_EVAL
-        Holds::Counters => 0x10 | 0x20,
-        // NFT_SET_MAP
-        Holds::Values(_) => 0x8,
+        Holds::Ranges => NFT_SET_INTERVAL | NFT_SET_CONCAT,
+        Holds::Counters => NFT_SET_TIMEOUT | NFT_SET_EVAL,
+        Holds::Values(_) => NFT_SET_MAP,
     };
     let (kind, length) = type_of(&set.key);
     let attributes = Attributes::default()
-        .text(1, table)
-        .text(2, set.name)
-        .number(3, flags)
-        .number(4, kind)
-        .number(5, length)
+        .text(NFTA_SET_TABLE, table)
+        .text(NFTA_SET_NAME, set.name)
+        .number(NFTA_SET_FLAGS, flags)
+        .number(NFTA_SET_KEY_TYPE, kind)
+        .number(NFTA_SET_KEY_LEN, length)
         // The kernel wants a number that is the set's only one in the batch.
-        .number(10, 1);
+        .number(NFTA_SET_ID, 1);
     if set.key == [KeyType::Port, KeyType::Vni] {
-        return attributes.bytes(13, &PORT_AND_VNI);
+        return attributes.bytes(NFTA_SET_USERDATA, &PORT_AND_VNI);
     }
     match set.holds {
         Holds::Keys => attributes,
-        Holds::Ranges => attributes.nested(9, Attributes::default().nested(2, parts(&set.key))),
+        Holds::Ranges => attributes
+            .nested(NFTA_SET_DESC, Attributes::default().nested(NFTA_SET_DESC_CONCAT, parts(&set.key))),
         Holds::Counters => {
-            let size = Attributes::default().number(1, MOST_COUNTED);
-            attributes.nested(9, size).bytes(11, &REMEMBER.to_be_bytes())
+            let size = Attributes::default().number(NFTA_SET_DESC_SIZE, MOST_COUNTED);
+            attributes.nested(NFTA_SET_DESC, size).bytes(NFTA_SET_TIMEOUT, &REMEMBER.to_be_bytes())
         }
         Holds::Values(value) => {
             let (kind, length) = type_of(value);
-            let attributes = attributes.number(6, kind).number(7, length);
-            if set.key == [KeyType::IfName] { attributes.bytes(13, &host_order()) } else { attributes }
+            let attributes = attributes.number(NFTA_SET_DATA_TYPE, kind).number(NFTA_SET_DATA_LEN, length);
+            if set.key == [KeyType::IfName] {
+                attributes.bytes(NFTA_SET_USERDATA, &host_order())
+            } else {
+                attributes
+            }
         }
     }
 }
@@ -110,13 +104,13 @@ fn encode_set(table: &str, set: &Set) -> Attributes {
 /// Tells `nft` that the bytes of a set's keys are in the machine's own order, as those of marks and names are (libnftnl,
 /// NFTNL_UDATA_SET_KEYBYTEORDER; libnftables, BYTEORDER_HOST_ENDIAN).
 pub(super) fn host_order() -> [u8; 6] {
-    let [a, b, c, d] = 1u32.to_ne_bytes();
-    [0, 4, a, b, c, d]
+    let [a, b, c, d] = BYTEORDER_HOST_ENDIAN.to_ne_bytes();
+    [NFTNL_UDATA_SET_KEYBYTEORDER, 4, a, b, c, d]
 }
 
 /// The type of a key or value, as `nft` numbers it, and its bytes. Each of several parts fills whole registers.
 fn type_of(parts: &[KeyType]) -> (u32, u32) {
-    let kind = parts.iter().fold(0, |kind, part| kind << 6 | nft_type(*part));
+    let kind = parts.iter().fold(0, |kind, part| kind << TYPE_BITS | nft_type(*part));
     let bytes = match parts {
         [part] => length(*part),
         _ => parts.iter().map(|part| length(*part).next_multiple_of(4)).sum(),
@@ -128,20 +122,20 @@ fn type_of(parts: &[KeyType]) -> (u32, u32) {
 fn parts(key: &[KeyType]) -> Attributes {
     key.iter().fold(Attributes::default(), |list, part| {
         let length = u32::try_from(length(*part)).unwrap_or(0);
-        list.nested(1, Attributes::default().number(1, length))
+        list.nested(NFTA_LIST_ELEM, Attributes::default().number(NFTA_SET_FIELD_LEN, length))
     })
 }
 
 /// The number by which `nft` knows a type (libnftables, `enum datatypes`): only for its listing.
 const fn nft_type(part: KeyType) -> u32 {
     match part {
-        KeyType::Vni => 4,
-        KeyType::Ipv4 => 7,
-        KeyType::Ipv6 => 8,
-        KeyType::Mac => 9,
-        KeyType::Protocol => 12,
-        KeyType::Port => 13,
-        KeyType::IfName => 41,
+        KeyType::Vni => TYPE_INTEGER,
+        KeyType::Ipv4 => TYPE_IPADDR,
+        KeyType::Ipv6 => TYPE_IP6ADDR,
+        KeyType::Mac => TYPE_ETHERADDR,
+        KeyType::Protocol => TYPE_INET_PROTOCOL,
+        KeyType::Port => TYPE_INET_SERVICE,
+        KeyType::IfName => TYPE_IFNAME,
     }
 }
 
@@ -158,112 +152,156 @@ pub(super) const fn length(part: KeyType) -> usize {
 }
 
 fn encode_chain(table: &Table, chain: &Chain) -> Attributes {
-    let attributes = Attributes::default().text(1, &table.name).text(3, &chain.name);
+    let attributes =
+        Attributes::default().text(NFTA_CHAIN_TABLE, &table.name).text(NFTA_CHAIN_NAME, &chain.name);
     let Some(base) = chain.base else { return attributes };
     let number = match (table.family, base.hook) {
-        // NF_ARP_IN; the others count from NF_INET_PRE_ROUTING.
-        (TableFamily::Arp, _) | (_, Hook::Prerouting) => 0,
-        (_, Hook::Input) => 1,
-        (_, Hook::Forward) => 2,
-        (_, Hook::Output) => 3,
-        (_, Hook::Postrouting) => 4,
+        (TableFamily::Arp, _) => NF_ARP_IN,
+        (_, Hook::Prerouting) => NF_INET_PRE_ROUTING,
+        (_, Hook::Input) => NF_INET_LOCAL_IN,
+        (_, Hook::Forward) => NF_INET_FORWARD,
+        (_, Hook::Output) => NF_INET_LOCAL_OUT,
+        (_, Hook::Postrouting) => NF_INET_POST_ROUTING,
     };
-    let hook = Attributes::default().number(1, number).number(2, base.priority as u32);
+    let hook = Attributes::default()
+        .number(NFTA_HOOK_HOOKNUM, number)
+        .number(NFTA_HOOK_PRIORITY, base.priority as u32);
     let kind = match base.kind {
         BaseKind::Filter => "filter",
         BaseKind::Nat => "nat",
     };
-    const ACCEPT: u32 = 1;
-    attributes.nested(4, hook).number(5, ACCEPT).text(7, kind)
+    attributes
+        .nested(NFTA_CHAIN_HOOK, hook)
+        .number(NFTA_CHAIN_POLICY, NF_ACCEPT.cast_unsigned())
+        .text(NFTA_CHAIN_TYPE, kind)
 }
 
 fn encode_rule(table: &str, chain: &str, rule: &Rule) -> Attributes {
-    let expressions =
-        rule.iter().flat_map(expressions).fold(Attributes::default(), |all, one| all.nested(1, one));
-    Attributes::default().text(1, table).text(2, chain).nested(4, expressions)
+    let expressions = rule
+        .iter()
+        .flat_map(expressions)
+        .fold(Attributes::default(), |all, one| all.nested(NFTA_LIST_ELEM, one));
+    Attributes::default()
+        .text(NFTA_RULE_TABLE, table)
+        .text(NFTA_RULE_CHAIN, chain)
+        .nested(NFTA_RULE_EXPRESSIONS, expressions)
 }
 
 pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
-    const LESS: u32 = 2;
-    const GREATER: u32 = 4;
-    const INVERT: u32 = 1;
     match statement {
-        Statement::Is(field, value) => vec![load(*field, 0), compare(EQUAL, value)],
-        Statement::Not(field, value) => vec![load(*field, 0), compare(NOT_EQUAL, value)],
-        Statement::LongerThan(length) => measured(packet_length(), GREATER, *length),
-        Statement::Percent(percent) => measured(random_below(100), LESS, u32::from(*percent)),
-        Statement::In(set, fields) => looked_up(set, fields, |lookup| lookup.number(5, 0)),
-        Statement::NotIn(set, fields) => looked_up(set, fields, |lookup| lookup.number(5, INVERT)),
-        Statement::Count(set, field) => vec![load(*field, 0), count(set)],
-        Statement::Marked(bits) => vec![packet_mark(1), bits_of(*bits, 0), compare(NOT_EQUAL, &[0; 4])],
-        Statement::Unmarked(bits) => vec![packet_mark(1), bits_of(*bits, 0), compare(EQUAL, &[0; 4])],
-        Statement::SetPriority(map, fields) => {
-            [looked_up(map, fields, |lookup| lookup.number(3, FIRST_REGISTER)), vec![set_priority()]].concat()
+        Statement::Is(field, value) => vec![load(*field, 0), compare(NFT_CMP_EQ, value)],
+        Statement::Not(field, value) => vec![load(*field, 0), compare(NFT_CMP_NEQ, value)],
+        Statement::LongerThan(length) => measured(packet_length(), NFT_CMP_GT, *length),
+        Statement::Percent(percent) => measured(random_below(100), NFT_CMP_LT, u32::from(*percent)),
+        Statement::In(set, fields) => looked_up(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, 0)),
+        Statement::NotIn(set, fields) => {
+            looked_up(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV))
         }
-        Statement::ClearPriority => vec![constant(FIRST_REGISTER, &[0; 4]), set_priority()],
+        Statement::Count(set, field) => vec![load(*field, 0), count(set)],
+        Statement::Marked(bits) => {
+            vec![packet_mark(NFTA_META_DREG), bits_of(*bits, 0), compare(NFT_CMP_NEQ, &[0; 4])]
+        }
+        Statement::Unmarked(bits) => {
+            vec![packet_mark(NFTA_META_DREG), bits_of(*bits, 0), compare(NFT_CMP_EQ, &[0; 4])]
+        }
+        Statement::SetPriority(map, fields) => [
+            looked_up(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00)),
+            vec![set_priority()],
+        ]
+        .concat(),
+        Statement::ClearPriority => vec![constant(NFT_REG32_00, &[0; 4]), set_priority()],
         Statement::IsNew => is_new(),
-        Statement::Mark(bits) => vec![packet_mark(1), bits_of(!*bits, *bits), packet_mark(3)],
-        Statement::Unmark(bits) => vec![packet_mark(1), bits_of(!*bits, 0), packet_mark(3)],
-        Statement::Notrack => vec![Attributes::default().text(1, "notrack")],
+        Statement::Mark(bits) => {
+            vec![packet_mark(NFTA_META_DREG), bits_of(!*bits, *bits), packet_mark(NFTA_META_SREG)]
+        }
+        Statement::Unmark(bits) => {
+            vec![packet_mark(NFTA_META_DREG), bits_of(!*bits, 0), packet_mark(NFTA_META_SREG)]
+        }
+        Statement::Notrack => vec![Attributes::default().text(NFTA_EXPR_NAME, "notrack")],
         Statement::Masquerade(ports) => masquerade(*ports),
-        Statement::ToThisHost => vec![destination_type(), compare(EQUAL, &LOCAL.to_ne_bytes())],
+        Statement::ToThisHost => vec![destination_type(), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())],
         Statement::Redirect(family, map, fields) => redirect(*family, map, fields),
-        Statement::Jump(chain) => vec![verdict(-3, Some(chain))],
-        Statement::Goto(chain) => vec![verdict(-4, Some(chain))],
-        Statement::Accept => vec![verdict(1, None)],
-        Statement::Drop => vec![verdict(0, None)],
+        Statement::Jump(chain) => vec![verdict(NFT_JUMP, Some(chain))],
+        Statement::Goto(chain) => vec![verdict(NFT_GOTO, Some(chain))],
+        Statement::Accept => vec![verdict(NF_ACCEPT, None)],
+        Statement::Drop => vec![verdict(NF_DROP, None)],
     }
 }
 
 pub(super) fn expression(name: &str, data: Attributes) -> Attributes {
-    Attributes::default().text(1, name).nested(2, data)
+    Attributes::default().text(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data)
 }
 
 pub(super) fn compare(how: u32, value: &[u8]) -> Attributes {
-    let value = Attributes::default().bytes(1, value);
-    expression("cmp", Attributes::default().number(1, FIRST_REGISTER).number(2, how).nested(3, value))
+    let value = Attributes::default().bytes(NFTA_DATA_VALUE, value);
+    expression(
+        "cmp",
+        Attributes::default()
+            .number(NFTA_CMP_SREG, NFT_REG32_00)
+            .number(NFTA_CMP_OP, how)
+            .nested(NFTA_CMP_DATA, value),
+    )
 }
 
-/// The packet's mark to the first register (NFTA_META_DREG, 1), or from it (NFTA_META_SREG, 3).
+/// The packet's mark to the first register (`NFTA_META_DREG`), or from it (`NFTA_META_SREG`).
 fn packet_mark(way: u16) -> Attributes {
-    const MARK: u32 = 3;
-    expression("meta", Attributes::default().number(way, FIRST_REGISTER).number(2, MARK))
+    expression("meta", Attributes::default().number(way, NFT_REG32_00).number(NFTA_META_KEY, NFT_META_MARK))
 }
 
 /// Sets the packet's priority from the first register.
 fn set_priority() -> Attributes {
-    expression("meta", Attributes::default().number(3, FIRST_REGISTER).number(2, PRIORITY))
+    expression(
+        "meta",
+        Attributes::default().number(NFTA_META_SREG, NFT_REG32_00).number(NFTA_META_KEY, NFT_META_PRIORITY),
+    )
 }
 
 /// Tests the bit of NFT_CT_STATE for new connections (linux/netfilter/nf_conntrack_common.h).
 fn is_new() -> Vec<Attributes> {
-    let load = expression("ct", Attributes::default().number(1, FIRST_REGISTER).number(2, 0));
-    vec![load, bits_of(1 << 3, 0), compare(NOT_EQUAL, &[0; 4])]
+    let load = expression(
+        "ct",
+        Attributes::default().number(NFTA_CT_DREG, NFT_REG32_00).number(NFTA_CT_KEY, NFT_CT_STATE),
+    );
+    vec![load, bits_of(ct_state_bit(IP_CT_NEW), 0), compare(NFT_CMP_NEQ, &[0; 4])]
 }
 
 /// The first register's bits under a mask, and others set. Marks and states are numbers of the machine's own order.
 pub(super) fn bits_of(mask: u32, set: u32) -> Attributes {
-    let value = |number: u32| Attributes::default().bytes(1, &number.to_ne_bytes());
-    let data = Attributes::default().number(1, FIRST_REGISTER).number(2, FIRST_REGISTER).number(3, 4);
-    expression("bitwise", data.nested(4, value(mask)).nested(5, value(set)))
+    let value = |number: u32| Attributes::default().bytes(NFTA_DATA_VALUE, &number.to_ne_bytes());
+    let data = Attributes::default()
+        .number(NFTA_BITWISE_SREG, NFT_REG32_00)
+        .number(NFTA_BITWISE_DREG, NFT_REG32_00)
+        .number(NFTA_BITWISE_LEN, 4);
+    expression("bitwise", data.nested(NFTA_BITWISE_MASK, value(mask)).nested(NFTA_BITWISE_XOR, value(set)))
 }
 
 /// A number of the kernel's is put in network order first: it is compared byte by byte (net/netfilter/nft_cmp.c).
 fn measured(number: Attributes, how: u32, value: u32) -> Vec<Attributes> {
-    const TO_NETWORK: u32 = 1;
-    let registers = Attributes::default().number(1, FIRST_REGISTER).number(2, FIRST_REGISTER);
-    let order = registers.number(3, TO_NETWORK).number(4, 4).number(5, 4);
+    let registers = Attributes::default()
+        .number(NFTA_BYTEORDER_SREG, NFT_REG32_00)
+        .number(NFTA_BYTEORDER_DREG, NFT_REG32_00);
+    let order = registers
+        .number(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON)
+        .number(NFTA_BYTEORDER_LEN, 4)
+        .number(NFTA_BYTEORDER_SIZE, 4);
     vec![number, expression("byteorder", order), compare(how, &value.to_be_bytes())]
 }
 
 fn packet_length() -> Attributes {
-    const LENGTH: u32 = 0;
-    expression("meta", Attributes::default().number(1, FIRST_REGISTER).number(2, LENGTH))
+    expression(
+        "meta",
+        Attributes::default().number(NFTA_META_DREG, NFT_REG32_00).number(NFTA_META_KEY, NFT_META_LEN),
+    )
 }
 
 fn random_below(limit: u32) -> Attributes {
-    const RANDOM: u32 = 1;
-    expression("numgen", Attributes::default().number(1, FIRST_REGISTER).number(2, limit).number(3, RANDOM))
+    expression(
+        "numgen",
+        Attributes::default()
+            .number(NFTA_NG_DREG, NFT_REG32_00)
+            .number(NFTA_NG_MODULUS, limit)
+            .number(NFTA_NG_TYPE, NFT_NG_RANDOM),
+    )
 }
 
 /// Looks the fields up together, one behind the other in the registers; `what` says what for.
@@ -274,82 +312,99 @@ fn looked_up(set: &str, fields: &[Field], what: impl Fn(Attributes) -> Attribute
         all.push(load(*field, register));
         register += place(*field).length().div_ceil(4);
     }
-    let lookup = Attributes::default().text(1, set).number(2, FIRST_REGISTER);
+    let lookup = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
     all.push(expression("lookup", what(lookup)));
     all
 }
 
 fn destination_type() -> Attributes {
-    const DESTINATION: u32 = 1 << 1;
-    address_type(DESTINATION)
+    address_type(NFTA_FIB_F_DADDR)
 }
 
 /// The type of the source's address, to the first register.
 pub(super) fn source_type() -> Attributes {
-    const SOURCE: u32 = 1;
-    address_type(SOURCE)
+    address_type(NFTA_FIB_F_SADDR)
 }
 
 /// Puts the type of an address in the first register (NFT_FIB_RESULT_ADDRTYPE of NFTA_FIB_F_SADDR or NFTA_FIB_F_DADDR).
 fn address_type(of: u32) -> Attributes {
-    const ADDRESS_TYPE: u32 = 3;
-    let data = Attributes::default().number(1, FIRST_REGISTER).number(2, ADDRESS_TYPE);
-    expression("fib", data.number(3, of))
+    let data = Attributes::default()
+        .number(NFTA_FIB_DREG, NFT_REG32_00)
+        .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
+    expression("fib", data.number(NFTA_FIB_FLAGS, of))
 }
 
 /// Takes the value of a map, an address and behind it a port, for the connection's new destination.
 fn redirect(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
-    const DESTINATION: u32 = 1;
     // The family's number, and how many registers its addresses fill.
     let (number, registers) = match family {
-        Family::Ipv4 => (2, 1),
-        Family::Ipv6 => (10, 4),
+        Family::Ipv4 => (NFPROTO_IPV4, 1),
+        Family::Ipv6 => (NFPROTO_IPV6, 4),
     };
-    let data = Attributes::default().number(1, DESTINATION).number(2, number);
-    let data = data.number(3, FIRST_REGISTER).number(5, FIRST_REGISTER + registers);
-    let mut all = looked_up(map, fields, |lookup| lookup.number(3, FIRST_REGISTER));
+    let data =
+        Attributes::default().number(NFTA_NAT_TYPE, NFT_NAT_DNAT).number(NFTA_NAT_FAMILY, number.into());
+    let data = data
+        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
+        .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
+    let mut all = looked_up(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
     all.push(expression("nat", data));
     all
 }
 
 fn count(set: &str) -> Attributes {
-    const UPDATE: u32 = 1;
-    let data =
-        Attributes::default().text(1, set).number(3, UPDATE).number(4, FIRST_REGISTER).nested(7, counter());
+    let data = Attributes::default()
+        .text(NFTA_DYNSET_SET_NAME, set)
+        .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE)
+        .number(NFTA_DYNSET_SREG_KEY, NFT_REG32_00)
+        .nested(NFTA_DYNSET_EXPR, counter());
     expression("dynset", data)
 }
 
 /// Counts packets and bytes, from zero.
 pub(super) fn counter() -> Attributes {
-    expression("counter", Attributes::default().bytes(1, &[0; 8]).bytes(2, &[0; 8]))
+    expression(
+        "counter",
+        Attributes::default().bytes(NFTA_COUNTER_BYTES, &[0; 8]).bytes(NFTA_COUNTER_PACKETS, &[0; 8]),
+    )
 }
 
-/// The numbers of NF_NAT_RANGE_PROTO_RANDOM_FULLY and NF_NAT_RANGE_PROTO_SPECIFIED are those of linux/netfilter/nf_nat.h.
 fn masquerade(ports: Option<(u16, u16)>) -> Vec<Attributes> {
-    const FULLY_RANDOM: u32 = 1 << 4;
-    const PORTS: u32 = 1 << 1;
     let Some((first, last)) = ports else {
-        return vec![expression("masq", Attributes::default().number(1, FULLY_RANDOM))];
+        return vec![expression(
+            "masq",
+            Attributes::default().number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY),
+        )];
     };
-    let (low, high) = (FIRST_REGISTER, FIRST_REGISTER + 1);
-    let range = Attributes::default().number(1, FULLY_RANDOM | PORTS).number(2, low).number(3, high);
+    let (low, high) = (NFT_REG32_00, NFT_REG32_00 + 1);
+    let range = Attributes::default()
+        .number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY | NF_NAT_RANGE_PROTO_SPECIFIED)
+        .number(NFTA_MASQ_REG_PROTO_MIN, low)
+        .number(NFTA_MASQ_REG_PROTO_MAX, high);
     vec![constant(low, &first.to_be_bytes()), constant(high, &last.to_be_bytes()), expression("masq", range)]
 }
 
 fn constant(register: u32, value: &[u8]) -> Attributes {
-    let value = Attributes::default().bytes(1, value);
-    expression("immediate", Attributes::default().number(1, register).nested(2, value))
+    let value = Attributes::default().bytes(NFTA_DATA_VALUE, value);
+    expression(
+        "immediate",
+        Attributes::default().number(NFTA_IMMEDIATE_DREG, register).nested(NFTA_IMMEDIATE_DATA, value),
+    )
 }
 
 pub(super) fn verdict(code: i32, chain: Option<&str>) -> Attributes {
-    expression("immediate", Attributes::default().number(1, 0).nested(2, verdict_data(code, chain)))
+    expression(
+        "immediate",
+        Attributes::default()
+            .number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT)
+            .nested(NFTA_IMMEDIATE_DATA, verdict_data(code, chain)),
+    )
 }
 
 /// A verdict as data (NFTA_DATA_VERDICT).
 pub(super) fn verdict_data(code: i32, chain: Option<&str>) -> Attributes {
-    let verdict = Attributes::default().number(1, code as u32);
-    let verdict = chain.into_iter().fold(verdict, |verdict, chain| verdict.text(2, chain));
-    Attributes::default().nested(2, verdict)
+    let verdict = Attributes::default().number(NFTA_VERDICT_CODE, code as u32);
+    let verdict = chain.into_iter().fold(verdict, |verdict, chain| verdict.text(NFTA_VERDICT_CHAIN, chain));
+    Attributes::default().nested(NFTA_DATA_VERDICT, verdict)
 }
 
 /// Where a field is found.
@@ -358,7 +413,7 @@ enum Place {
     Meta { key: u32, length: u32 },
     /// Something that it knows of the packet's route.
     Route { key: u32, length: u32 },
-    /// Bytes of the packet, from the link layer's header (0), the network's (1) or the transport's (2) on.
+    /// Bytes of the packet, from the header that `base` names on.
     Payload { base: u32, offset: u32, length: u32 },
 }
 
@@ -375,53 +430,56 @@ impl Place {
 fn place(field: Field) -> Place {
     let payload = |base, offset, length| Place::Payload { base, offset, length };
     match field {
-        Field::Iifname => Place::Meta { key: 6, length: 16 },
-        Field::Oifname => Place::Meta { key: 7, length: 16 },
-        Field::Iif => Place::Meta { key: 4, length: 4 },
-        Field::Iifkind => Place::Meta { key: 26, length: 16 },
-        Field::Oifkind => Place::Meta { key: 27, length: 16 },
-        Field::Priority => Place::Meta { key: PRIORITY, length: 4 },
-        Field::Ipv4NextHop => Place::Route { key: 1, length: 4 },
-        Field::Ipv6NextHop => Place::Route { key: 2, length: 16 },
-        Field::EtherDestination => payload(0, 0, 6),
-        Field::Nfproto => Place::Meta { key: 15, length: 1 },
-        Field::Protocol => Place::Meta { key: 16, length: 1 },
-        Field::PacketType => Place::Meta { key: 19, length: 1 },
-        Field::EtherSource => payload(0, 6, 6),
-        Field::EtherType => payload(0, 12, 2),
-        Field::Ipv4Source => payload(1, 12, 4),
-        Field::Ipv4Destination => payload(1, 16, 4),
-        Field::Ipv4SourceHead => payload(1, 12, 1),
-        Field::Ipv4DestinationHead => payload(1, 16, 1),
-        Field::Ipv6Source => payload(1, 8, 16),
-        Field::Ipv6Destination => payload(1, 24, 16),
-        Field::ArpSenderMac => payload(1, 8, 6),
-        Field::ArpSenderIpv4 => payload(1, 14, 4),
-        Field::ArpTargetIpv4 => payload(1, 24, 4),
-        Field::SourcePort => payload(2, 0, 2),
-        Field::DestinationPort => payload(2, 2, 2),
-        Field::IcmpType => payload(2, 0, 1),
-        Field::NdTarget => payload(2, 8, 16),
-        Field::Vni => payload(2, 12, 3),
-        // NFT_META_SECPATH and NFT_RT_XFRM.
-        Field::WasDecrypted => Place::Meta { key: 25, length: 1 },
-        Field::WillBeEncrypted => Place::Route { key: 4, length: 1 },
+        Field::Iifname => Place::Meta { key: NFT_META_IIFNAME, length: 16 },
+        Field::Oifname => Place::Meta { key: NFT_META_OIFNAME, length: 16 },
+        Field::Iif => Place::Meta { key: NFT_META_IIF, length: 4 },
+        Field::Iifkind => Place::Meta { key: NFT_META_IIFKIND, length: 16 },
+        Field::Oifkind => Place::Meta { key: NFT_META_OIFKIND, length: 16 },
+        Field::Priority => Place::Meta { key: NFT_META_PRIORITY, length: 4 },
+        Field::Ipv4NextHop => Place::Route { key: NFT_RT_NEXTHOP4, length: 4 },
+        Field::Ipv6NextHop => Place::Route { key: NFT_RT_NEXTHOP6, length: 16 },
+        Field::EtherDestination => payload(NFT_PAYLOAD_LL_HEADER, 0, 6),
+        Field::Nfproto => Place::Meta { key: NFT_META_NFPROTO, length: 1 },
+        Field::Protocol => Place::Meta { key: NFT_META_L4PROTO, length: 1 },
+        Field::PacketType => Place::Meta { key: NFT_META_PKTTYPE, length: 1 },
+        Field::EtherSource => payload(NFT_PAYLOAD_LL_HEADER, 6, 6),
+        Field::EtherType => payload(NFT_PAYLOAD_LL_HEADER, 12, 2),
+        Field::Ipv4Source => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4),
+        Field::Ipv4Destination => payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 4),
+        Field::Ipv4SourceHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 1),
+        Field::Ipv4DestinationHead => payload(NFT_PAYLOAD_NETWORK_HEADER, 16, 1),
+        Field::Ipv6Source => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 16),
+        Field::Ipv6Destination => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 16),
+        Field::ArpSenderMac => payload(NFT_PAYLOAD_NETWORK_HEADER, 8, 6),
+        Field::ArpSenderIpv4 => payload(NFT_PAYLOAD_NETWORK_HEADER, 14, 4),
+        Field::ArpTargetIpv4 => payload(NFT_PAYLOAD_NETWORK_HEADER, 24, 4),
+        Field::SourcePort => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2),
+        Field::DestinationPort => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2),
+        Field::IcmpType => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1),
+        Field::NdTarget => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8, 16),
+        Field::Vni => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 3),
+        Field::WasDecrypted => Place::Meta { key: NFT_META_SECPATH, length: 1 },
+        Field::WillBeEncrypted => Place::Route { key: NFT_RT_XFRM, length: 1 },
     }
 }
 
 /// Puts a field in a register, counted from the first.
 pub(super) fn load(field: Field, register: u32) -> Attributes {
-    let register = FIRST_REGISTER + register;
+    let register = NFT_REG32_00 + register;
     match place(field) {
-        Place::Meta { key, .. } => {
-            expression("meta", Attributes::default().number(1, register).number(2, key))
-        }
+        Place::Meta { key, .. } => expression(
+            "meta",
+            Attributes::default().number(NFTA_META_DREG, register).number(NFTA_META_KEY, key),
+        ),
         Place::Route { key, .. } => {
-            expression("rt", Attributes::default().number(1, register).number(2, key))
+            expression("rt", Attributes::default().number(NFTA_RT_DREG, register).number(NFTA_RT_KEY, key))
         }
         Place::Payload { base, offset, length } => {
-            let data = Attributes::default().number(1, register).number(2, base).number(3, offset);
-            expression("payload", data.number(4, length))
+            let data = Attributes::default()
+                .number(NFTA_PAYLOAD_DREG, register)
+                .number(NFTA_PAYLOAD_BASE, base)
+                .number(NFTA_PAYLOAD_OFFSET, offset);
+            expression("payload", data.number(NFTA_PAYLOAD_LEN, length))
         }
     }
 }

@@ -7,19 +7,17 @@ use tartan_dataplane::policy;
 use tartan_dataplane::{ForeignChain, ForeignRule, TABLE, Test, Verdict};
 use tartan_model::{Cidr, Family};
 
+use super::docker;
 use super::socket::Nftables;
-use super::{docker, kind};
+use super::uapi::*;
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
 /// Families of tables that see forwarded packets: their numbers (NFPROTO_) and words.
-const FAMILIES: [(u8, &str); 4] = [(2, "ip"), (10, "ip6"), (1, "inet"), (7, "bridge")];
+const FAMILIES: [(u8, &str); 4] =
+    [(NFPROTO_IPV4, "ip"), (NFPROTO_IPV6, "ip6"), (NFPROTO_INET, "inet"), (NFPROTO_BRIDGE, "bridge")];
 /// The most rules that are looked at in one table. Behind them nothing is told of it.
 const MOST_RULES: usize = 20_000;
-/// NF_INET_LOCAL_IN.
-const INPUT: u32 = 1;
-/// NF_INET_FORWARD and NF_BR_FORWARD.
-const FORWARD: u32 = 2;
 
 /// All chains of the tables in which forwarded packets enter one by themselves.
 ///
@@ -28,9 +26,10 @@ const FORWARD: u32 = 2;
 pub(super) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError> {
     let mut all = Vec::new();
     for (number, family) in FAMILIES {
-        let found = nft.dump_number(kind::GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
-            chain(family, body)
-        })?;
+        let found =
+            nft.dump_number(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
+                chain(family, body)
+            })?;
         let tables: BTreeSet<String> =
             found.iter().filter(|chain| chain.entry.is_some()).map(|chain| chain.table.clone()).collect();
         // A node with many services has tens of thousands of chains and of rules.
@@ -38,8 +37,8 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError>
             found.into_iter().map(|chain| ((chain.table.clone(), chain.name.clone()), chain)).collect();
         let mut whole = BTreeSet::new();
         for table in tables {
-            let of_table = Attributes::default().text(1, &table);
-            let rules = nft.dump_number(kind::GETRULE, number, &of_table, MOST_RULES, |body| {
+            let of_table = Attributes::default().text(NFTA_RULE_TABLE, &table);
+            let rules = nft.dump_number(NFT_MSG_GETRULE, number, &of_table, MOST_RULES, |body| {
                 rule(number, body).filter(|(of, ..)| *of == table)
             })?;
             if rules.len() > MOST_RULES {
@@ -65,23 +64,27 @@ pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
     let mut nft = Nftables::open()?;
     let mut all = Vec::new();
     for (number, family) in FAMILIES.into_iter().filter(|(_, family)| *family != "bridge") {
-        let found = nft.dump_number(kind::GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
-            let (table, name) = (text(body, 1)?, text(body, 3)?);
-            let is_it = hook(body) == Some(INPUT) && drops(body) && table != TABLE && table != policy::TABLE;
-            is_it.then(|| format!("{family} {table} {name}"))
-        })?;
+        let found =
+            nft.dump_number(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
+                let (table, name) = (text(body, NFTA_CHAIN_TABLE)?, text(body, NFTA_CHAIN_NAME)?);
+                let is_it = hook(body) == Some(NF_INET_LOCAL_IN)
+                    && drops(body)
+                    && table != TABLE
+                    && table != policy::TABLE;
+                is_it.then(|| format!("{family} {table} {name}"))
+            })?;
         all.extend(found);
     }
     Ok(all)
 }
 
 fn hook(body: &[u8]) -> Option<u32> {
-    wire::find(body, 4).and_then(|hook| number(wire::find(hook, 1)?))
+    wire::find(body, NFTA_CHAIN_HOOK).and_then(|hook| number(wire::find(hook, NFTA_HOOK_HOOKNUM)?))
 }
 
-/// Whether a chain drops what no rule decides about: NF_DROP is 0.
+/// Whether a chain drops what no rule decides about.
 fn drops(body: &[u8]) -> bool {
-    wire::find(body, 5).and_then(number) == Some(0)
+    wire::find(body, NFTA_CHAIN_POLICY).and_then(number) == Some(NF_DROP.cast_unsigned())
 }
 
 fn text(body: &[u8], kind: u16) -> Option<String> {
@@ -93,22 +96,22 @@ fn number(value: &[u8]) -> Option<u32> {
 }
 
 fn chain(family: &'static str, body: &[u8]) -> Option<ForeignChain> {
-    let (table, name) = (text(body, 1)?, text(body, 3)?);
+    let (table, name) = (text(body, NFTA_CHAIN_TABLE)?, text(body, NFTA_CHAIN_NAME)?);
     if table == TABLE || table == policy::TABLE {
         return None;
     }
-    // A chain that translates addresses drops nothing by itself.
-    let entry = (hook(body) == Some(FORWARD)).then(|| drops(body));
+    // A chain that translates addresses drops nothing by itself. `NF_BR_FORWARD` has the same number.
+    let entry = (hook(body) == Some(NF_INET_FORWARD)).then(|| drops(body));
     Some(ForeignChain { family, table, name, entry, rules: Vec::new() })
 }
 
 /// Table, chain and what is understood of a rule.
 fn rule(table_family: u8, body: &[u8]) -> Option<(String, String, ForeignRule)> {
-    let (table, chain) = (text(body, 1)?, text(body, 2)?);
+    let (table, chain) = (text(body, NFTA_RULE_TABLE)?, text(body, NFTA_RULE_CHAIN)?);
     let mut reading = Reading { family: family(table_family), ..Reading::default() };
-    for (_, expression) in wire::attributes(wire::find(body, 4).unwrap_or_default()) {
-        let name = wire::find(expression, 1).and_then(wire::text).unwrap_or_default();
-        reading.take(name, wire::find(expression, 2).unwrap_or_default());
+    for (_, expression) in wire::attributes(wire::find(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
+        let name = wire::find(expression, NFTA_EXPR_NAME).and_then(wire::text).unwrap_or_default();
+        reading.take(name, wire::find(expression, NFTA_EXPR_DATA).unwrap_or_default());
     }
     if docker::is_ours(body) {
         // It asks for a mark that all packets of pods have there.
@@ -143,38 +146,56 @@ impl Reading {
         let register = |kind| field(kind).and_then(number).unwrap_or(u32::MAX);
         match name {
             "payload" => {
-                let held = self.family.and_then(|of| payload(of, register(2), register(3), register(4)));
-                self.load(register(1), held);
+                let held = self.family.and_then(|of| {
+                    payload(
+                        of,
+                        register(NFTA_PAYLOAD_BASE),
+                        register(NFTA_PAYLOAD_OFFSET),
+                        register(NFTA_PAYLOAD_LEN),
+                    )
+                });
+                self.load(register(NFTA_PAYLOAD_DREG), held);
             }
-            "meta" if field(1).is_some() => self.load(register(1), meta(register(2))),
+            "meta" if field(NFTA_META_DREG).is_some() => {
+                self.load(register(NFTA_META_DREG), meta(register(NFTA_META_KEY)))
+            }
             "bitwise" => {
-                let mask = field(4).and_then(|mask| wire::find(mask, 1)).and_then(prefix);
+                let mask = field(NFTA_BITWISE_MASK)
+                    .and_then(|mask| wire::find(mask, NFTA_DATA_VALUE))
+                    .and_then(prefix);
                 let held = self
                     .held
-                    .get(&register(1))
+                    .get(&register(NFTA_BITWISE_SREG))
                     .copied()
                     .zip(mask)
                     .and_then(|(held, bits)| masked(held, bits));
-                self.load(register(2), held);
+                self.load(register(NFTA_BITWISE_DREG), held);
             }
             "cmp" => {
-                let value = field(3).and_then(|value| wire::find(value, 1)).unwrap_or_default();
-                let test = self.held.get(&register(1)).and_then(|held| compared(*held, register(2), value));
+                let value = field(NFTA_CMP_DATA)
+                    .and_then(|value| wire::find(value, NFTA_DATA_VALUE))
+                    .unwrap_or_default();
+                let test = self
+                    .held
+                    .get(&register(NFTA_CMP_SREG))
+                    .and_then(|held| compared(*held, register(NFTA_CMP_OP), value));
                 if let Some(Test::Family(family)) = test {
                     self.family = Some(family);
                 }
                 self.rule.tests.push(test.unwrap_or(Test::Unknown));
             }
             "lookup" => {
-                let known = self.held.contains_key(&register(2));
+                let known = self.held.contains_key(&register(NFTA_LOOKUP_SREG));
                 self.rule.tests.push(if known { Test::Among } else { Test::Unknown });
             }
-            "immediate" if register(1) == 0 => self.rule.verdict = field(2).and_then(verdict),
+            "immediate" if register(NFTA_IMMEDIATE_DREG) == NFT_REG_VERDICT => {
+                self.rule.verdict = field(NFTA_IMMEDIATE_DATA).and_then(verdict)
+            }
             "reject" => self.rule.verdict = Some(Verdict::Drop),
-            "target" if field(1).and_then(wire::text) == Some("REJECT") => {
+            "target" if field(NFTA_TARGET_NAME).and_then(wire::text) == Some("REJECT") => {
                 self.rule.verdict = Some(Verdict::Drop);
             }
-            "match" => match field(1).and_then(wire::text) {
+            "match" => match field(NFTA_MATCH_NAME).and_then(wire::text) {
                 Some("comment") => {}
                 Some("set") => self.rule.tests.push(Test::Among),
                 _ => self.rule.tests.push(Test::Unknown),
@@ -201,8 +222,8 @@ impl Reading {
 /// The family of which all packets of a table are (NFPROTO_).
 pub(super) fn family(number: u8) -> Option<Family> {
     match number {
-        2 => Some(Family::Ipv4),
-        10 => Some(Family::Ipv6),
+        NFPROTO_IPV4 => Some(Family::Ipv4),
+        NFPROTO_IPV6 => Some(Family::Ipv6),
         _ => None,
     }
 }
@@ -210,8 +231,8 @@ pub(super) fn family(number: u8) -> Option<Family> {
 /// The number of the tables that see packets of one family.
 pub(super) const fn number_of(family: Family) -> u8 {
     match family {
-        Family::Ipv4 => 2,
-        Family::Ipv6 => 10,
+        Family::Ipv4 => NFPROTO_IPV4,
+        Family::Ipv6 => NFPROTO_IPV6,
     }
 }
 
@@ -221,17 +242,21 @@ fn payload(family: Family, base: u32, offset: u32, length: u32) -> Option<Held> 
         return None;
     }
     match (family, base, offset) {
-        (Family::Ipv4, 1, 12) | (Family::Ipv6, 1, 8) => Some(Held::Source(family)),
-        (Family::Ipv4, 1, 16) | (Family::Ipv6, 1, 24) => Some(Held::Destination(family)),
+        (Family::Ipv4, NFT_PAYLOAD_NETWORK_HEADER, 12) | (Family::Ipv6, NFT_PAYLOAD_NETWORK_HEADER, 8) => {
+            Some(Held::Source(family))
+        }
+        (Family::Ipv4, NFT_PAYLOAD_NETWORK_HEADER, 16) | (Family::Ipv6, NFT_PAYLOAD_NETWORK_HEADER, 24) => {
+            Some(Held::Destination(family))
+        }
         _ => None,
     }
 }
 
 fn meta(key: u32) -> Option<Held> {
     match key {
-        6 => Some(Held::Iifname),
-        7 => Some(Held::Oifname),
-        15 => Some(Held::Family),
+        NFT_META_IIFNAME => Some(Held::Iifname),
+        NFT_META_OIFNAME => Some(Held::Oifname),
+        NFT_META_NFPROTO => Some(Held::Family),
         _ => None,
     }
 }
@@ -254,8 +279,8 @@ fn prefix(mask: &[u8]) -> Option<u8> {
 
 fn compared(held: Held, how: u32, value: &[u8]) -> Option<Test> {
     let wanted = match how {
-        0 => true,
-        1 => false,
+        NFT_CMP_EQ => true,
+        NFT_CMP_NEQ => false,
         _ => return None,
     };
     let whole = u8::try_from(value.len() * 8).ok()?;
@@ -266,8 +291,8 @@ fn compared(held: Held, how: u32, value: &[u8]) -> Option<Test> {
         Held::Masked(family, false, bits) => Test::Destination(range(family, value, bits)?, wanted),
         Held::Iifname => Test::Iifname(name(value), wanted),
         Held::Oifname => Test::Oifname(name(value), wanted),
-        Held::Family if wanted && value == [2] => Test::Family(Family::Ipv4),
-        Held::Family if wanted && value == [10] => Test::Family(Family::Ipv6),
+        Held::Family if wanted && value == [NFPROTO_IPV4] => Test::Family(Family::Ipv4),
+        Held::Family if wanted && value == [NFPROTO_IPV6] => Test::Family(Family::Ipv6),
         Held::Family => return None,
     })
 }
@@ -287,14 +312,14 @@ fn range(family: Family, value: &[u8], bits: u8) -> Option<Cidr> {
 }
 
 fn verdict(data: &[u8]) -> Option<Verdict> {
-    let verdict = wire::find(data, 2)?;
-    let chain = || text(verdict, 2);
-    match number(wire::find(verdict, 1)?)? as i32 {
-        0 => Some(Verdict::Drop),
-        1 => Some(Verdict::Accept),
-        -3 => chain().map(Verdict::Jump),
-        -4 => chain().map(Verdict::Goto),
-        -5 => Some(Verdict::Return),
+    let verdict = wire::find(data, NFTA_DATA_VERDICT)?;
+    let chain = || text(verdict, NFTA_VERDICT_CHAIN);
+    match number(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
+        NF_DROP => Some(Verdict::Drop),
+        NF_ACCEPT => Some(Verdict::Accept),
+        NFT_JUMP => chain().map(Verdict::Jump),
+        NFT_GOTO => chain().map(Verdict::Goto),
+        NFT_RETURN => Some(Verdict::Return),
         _ => None,
     }
 }
@@ -305,12 +330,15 @@ mod tests {
 
     #[test]
     fn only_addresses_of_the_tables_family_are_taken_for_addresses() {
-        let source = |family, offset, length| matches!(payload(family, 1, offset, length), Some(Held::Source(found)) if found == family);
+        let source = |family, offset, length| matches!(payload(family, NFT_PAYLOAD_NETWORK_HEADER, offset, length), Some(Held::Source(found)) if found == family);
         assert!(source(Family::Ipv4, 12, 4) && source(Family::Ipv4, 12, 2));
         assert!(source(Family::Ipv6, 8, 16));
         assert!(!source(Family::Ipv4, 8, 1), "the time to live");
         assert!(!source(Family::Ipv4, 12, 8), "both addresses at once");
         assert!(!source(Family::Ipv6, 12, 4));
-        assert!(family(1).is_none() && family(7).is_none(), "not certain before it is compared");
+        assert!(
+            family(NFPROTO_INET).is_none() && family(NFPROTO_BRIDGE).is_none(),
+            "not certain before it is compared"
+        );
     }
 }

@@ -7,12 +7,11 @@ use nix::sys::socket::{setsockopt, sockopt};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Notice, Row};
 
-use super::{docker, elements, kind, policy, socket};
+use super::uapi::*;
+use super::{docker, elements, policy, socket};
 use crate::KernelError;
 use crate::rtnl::{self, DATAGRAM, Messages};
 
-/// NFNLGRP_NFTABLES.
-const GROUP: u32 = 7;
 /// Room for notices that nobody has taken yet.
 const QUEUE: usize = 4 << 20;
 
@@ -48,7 +47,7 @@ impl Listener {
     pub(crate) fn open() -> Result<Listener, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         setsockopt(&socket, sockopt::RcvBufForce, &QUEUE).map_err(|e| KernelError::Socket(e.into()))?;
-        socket.add_membership(GROUP).map_err(KernelError::Socket)?;
+        socket.add_membership(NFNLGRP_NFTABLES).map_err(KernelError::Socket)?;
         Ok(Listener { socket, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
@@ -81,20 +80,20 @@ fn hear(message: &rtnl::Message<'_>, ports: Ports, heard: &mut Heard) {
     heard.foreign |= is_foreign(message);
     heard.stale |= docker::is_concerned(message) && message.port() != ports.ruleset;
     let (Some((kind, family)), Some(body)) = (socket::head(message), socket::body(message)) else { return };
-    if kind != kind::NEWGEN && family == TableFamily::Inet && policy::is_ours(body) {
+    if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_ours(body) {
         heard.policy_stale |= message.port() != ports.policy;
     }
-    if kind == kind::NEWGEN || !elements::is_ours(body) {
+    if kind == NFT_MSG_NEWGEN || !elements::is_ours(body) {
         return;
     }
-    if !matches!(kind, kind::NEWSETELEM | kind::DELSETELEM) {
+    if !matches!(kind, NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {
         heard.stale |= message.port() != ports.ruleset;
         return;
     }
     let Some((set, list)) = elements::listed(body) else { return };
     let rows = list.filter_map(|bytes| elements::element(family, set, bytes)).map(Row::Element);
     heard.rows.extend(rows.map(|row| match kind {
-        kind::NEWSETELEM => Notice::Is(row),
+        NFT_MSG_NEWSETELEM => Notice::Is(row),
         _ => Notice::Gone(row.key()),
     }));
 }
@@ -104,7 +103,12 @@ fn is_foreign(message: &rtnl::Message<'_>) -> bool {
     let Some(kind) = socket::kind_of(message) else { return false };
     let tells = matches!(
         kind,
-        kind::NEWTABLE | kind::DELTABLE | kind::NEWCHAIN | kind::DELCHAIN | kind::NEWRULE | kind::DELRULE
+        NFT_MSG_NEWTABLE
+            | NFT_MSG_DELTABLE
+            | NFT_MSG_NEWCHAIN
+            | NFT_MSG_DELCHAIN
+            | NFT_MSG_NEWRULE
+            | NFT_MSG_DELRULE
     );
     tells && !socket::body(message).is_some_and(|body| elements::is_ours(body) || policy::is_ours(body))
 }

@@ -18,6 +18,7 @@ use tartan_dataplane::{Connection, Notice, Step, StepError};
 
 use super::ruleset::{OWNED, about_table, garbled, is_about_the_tables};
 use super::socket::Nftables;
+use super::uapi::NFTA_TABLE_NAME;
 use crate::conntrack::{Connections, Flow, Marks};
 use crate::wire;
 use crate::{KernelError, Refused, TcpConnection};
@@ -326,7 +327,7 @@ fn before(epoch: Epoch) -> Epoch {
 
 /// Whether a message is about the table of policies.
 pub(super) fn is_ours(body: &[u8]) -> bool {
-    wire::find(body, 1).and_then(wire::text) == Some(TABLE)
+    wire::find(body, NFTA_TABLE_NAME).and_then(wire::text) == Some(TABLE)
 }
 
 fn unread(error: &KernelError) -> Refusals {

@@ -16,12 +16,13 @@ use tartan_model::Family;
 
 use super::docker::{self, UserChains};
 use super::socket::{Batch, Nftables};
-use super::{elements, foreign, kind};
+use super::uapi::*;
+use super::{elements, foreign};
 use crate::wire::{self, Attributes};
 use crate::{Denied, KernelError, Refused};
 
 /// Owned and persistent.
-pub(super) const OWNED: u32 = 0x2 | 0x4;
+pub(super) const OWNED: u32 = NFT_TABLE_F_OWNER | NFT_TABLE_F_PERSIST;
 
 /// Keeps Tartan's ruleset in the kernel.
 #[derive(Debug)]
@@ -149,7 +150,7 @@ impl Ruleset {
         let mut all = Vec::new();
         for (family, sets) in TableFamily::ALL.map(|family| (family, self.sets(family))) {
             for set in sets {
-                let found = self.nft.dump(kind::GETSETELEM, family, &elements::of_set(set), |body| {
+                let found = self.nft.dump(NFT_MSG_GETSETELEM, family, &elements::of_set(set), |body| {
                     let (_, list) = elements::listed(body)?;
                     Some(list.filter_map(|bytes| elements::element(family, set, bytes)).collect::<Vec<_>>())
                 })?;
@@ -168,7 +169,7 @@ impl Ruleset {
         for family in TableFamily::ALL {
             for reason in reasons(family) {
                 let lists =
-                    self.nft.dump(kind::GETSETELEM, family, &elements::of_set(reason.set()), |body| {
+                    self.nft.dump(NFT_MSG_GETSETELEM, family, &elements::of_set(reason.set()), |body| {
                         let (_, list) = elements::listed(body)?;
                         Some(list.filter_map(elements::counted).collect::<Vec<_>>())
                     })?;
@@ -244,10 +245,10 @@ impl Ruleset {
     }
 
     fn chains(&mut self, family: TableFamily) -> Result<Vec<String>, KernelError> {
-        const NAME: u16 = 3;
-        let name =
-            |body: &[u8]| ours(body).and_then(|()| Some(wire::text(wire::find(body, NAME)?)?.to_owned()));
-        self.nft.dump(kind::GETCHAIN, family, &in_table(), name)
+        let name = |body: &[u8]| {
+            ours(body).and_then(|()| Some(wire::text(wire::find(body, NFTA_CHAIN_NAME)?)?.to_owned()))
+        };
+        self.nft.dump(NFT_MSG_GETCHAIN, family, &in_table(), name)
     }
 
     fn remove(&mut self) -> Answer {
@@ -337,8 +338,8 @@ impl Ruleset {
         let found: Result<Vec<(usize, usize)>, KernelError> = TableFamily::ALL
             .into_iter()
             .map(|family| {
-                let sets = self.nft.dump(kind::GETSET, family, &in_table(), ours)?.len();
-                Ok((sets, self.nft.dump(kind::GETCHAIN, family, &in_table(), ours)?.len()))
+                let sets = self.nft.dump(NFT_MSG_GETSET, family, &in_table(), ours)?.len();
+                Ok((sets, self.nft.dump(NFT_MSG_GETCHAIN, family, &in_table(), ours)?.len()))
             })
             .collect();
         self.written = self.look().ok().flatten();
@@ -383,7 +384,7 @@ impl Ruleset {
     fn tables(&mut self) -> Result<Vec<TableFamily>, KernelError> {
         let mut there = Vec::new();
         for family in TableFamily::ALL {
-            let found = self.nft.dump(kind::GETTABLE, family, &Attributes::default(), ours)?;
+            let found = self.nft.dump(NFT_MSG_GETTABLE, family, &Attributes::default(), ours)?;
             there.extend((!found.is_empty()).then_some(family));
         }
         Ok(there)
@@ -392,10 +393,12 @@ impl Ruleset {
     /// A number for all that is constant in the tables as the kernel tells of it; None if there is no table of ours.
     fn look(&mut self) -> Result<Option<u64>, KernelError> {
         /// What is told of a thing beside what it is: its handle and how many use it.
-        const CHAIN: [u16; 5] = [1, 3, 4, 5, 7];
-        const RULE: [u16; 3] = [1, 2, 4];
-        const SET: [u16; 5] = [2, 3, 4, 5, 11];
-        const OF_TABLE: [u16; 3] = [1, 2, 7];
+        const CHAIN: [u16; 5] =
+            [NFTA_CHAIN_TABLE, NFTA_CHAIN_NAME, NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE];
+        const RULE: [u16; 3] = [NFTA_RULE_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS];
+        const SET: [u16; 5] =
+            [NFTA_SET_NAME, NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_TIMEOUT];
+        const OF_TABLE: [u16; 3] = [NFTA_TABLE_NAME, NFTA_TABLE_FLAGS, NFTA_TABLE_OWNER];
         let there = self.tables()?;
         if there.is_empty() {
             return Ok(None);
@@ -403,17 +406,17 @@ impl Ruleset {
         let mut hasher = DefaultHasher::new();
         for family in TableFamily::ALL {
             let parts: [(u8, &[u16], Attributes); 4] = [
-                (kind::GETTABLE, &OF_TABLE, Attributes::default()),
-                (kind::GETCHAIN, &CHAIN, in_table()),
-                (kind::GETRULE, &RULE, in_table()),
-                (kind::GETSET, &SET, in_table()),
+                (NFT_MSG_GETTABLE, &OF_TABLE, Attributes::default()),
+                (NFT_MSG_GETCHAIN, &CHAIN, in_table()),
+                (NFT_MSG_GETRULE, &RULE, in_table()),
+                (NFT_MSG_GETSET, &SET, in_table()),
             ];
             for (kind, attributes, table) in parts {
                 let mut found = self
                     .nft
                     .dump(kind, family, &table, |body| ours(body).map(|_| essence(body, attributes)))?;
                 // Rules are in their order; the kernel promises none for the others.
-                if kind != kind::GETRULE {
+                if kind != NFT_MSG_GETRULE {
                     found.sort();
                 }
                 found.hash(&mut hasher);
@@ -434,7 +437,7 @@ impl Ruleset {
 }
 
 fn in_table() -> Attributes {
-    Attributes::default().text(1, TABLE)
+    Attributes::default().text(NFTA_TABLE_NAME, TABLE)
 }
 
 fn ours(body: &[u8]) -> Option<()> {

@@ -8,15 +8,11 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::nftables::TableFamily;
 
-use super::kind;
+use super::uapi::*;
 use crate::rtnl::{self, DATAGRAM, Message, Messages, outcome};
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused};
 
-/// The subsystem (NFNL_SUBSYS_NFTABLES).
-const NFTABLES: u16 = 10;
-const BATCH_BEGIN: u16 = 0x10;
-const BATCH_END: u16 = 0x11;
 /// Room for a batch: 10,000 elements are about 1 MB.
 const SEND: usize = 64 << 20;
 /// Room for the answers to a batch: the refusals of about 20,000 messages.
@@ -122,13 +118,27 @@ impl Nftables {
     /// Begin, the messages, end. The last message is acknowledged; of the others only refusals are told.
     fn write(&mut self, batch: &Batch) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.append(&mut bytes, BATCH_BEGIN, 0, 0, NFTABLES, &Attributes::default());
+        self.append(
+            &mut bytes,
+            NFNL_MSG_BATCH_BEGIN,
+            0,
+            NFPROTO_UNSPEC,
+            NFNL_SUBSYS_NFTABLES,
+            &Attributes::default(),
+        );
         for (position, (kind, family, flags, attributes)) in batch.messages.iter().enumerate() {
             let last = position + 1 == batch.messages.len();
             let flags = flags | if last { NLM_F_ACK } else { 0 };
             self.append(&mut bytes, subsystem(*kind), flags, *family, 0, attributes);
         }
-        self.append(&mut bytes, BATCH_END, 0, 0, NFTABLES, &Attributes::default());
+        self.append(
+            &mut bytes,
+            NFNL_MSG_BATCH_END,
+            0,
+            NFPROTO_UNSPEC,
+            NFNL_SUBSYS_NFTABLES,
+            &Attributes::default(),
+        );
         bytes
     }
 
@@ -180,9 +190,8 @@ impl Nftables {
     /// # Errors
     /// When the kernel cannot be read.
     pub fn tables(&mut self, family: TableFamily) -> Result<Vec<String>, KernelError> {
-        const NAME: u16 = 1;
-        self.dump(kind::GETTABLE, family, &Attributes::default(), |body| {
-            let name = wire::find(body, NAME)?;
+        self.dump(NFT_MSG_GETTABLE, family, &Attributes::default(), |body| {
+            let name = wire::find(body, NFTA_TABLE_NAME)?;
             Some(String::from_utf8_lossy(name.strip_suffix(&[0]).unwrap_or(name)).into_owned())
         })
     }
@@ -240,7 +249,7 @@ impl Nftables {
 /// A message's type, if it is one of nf_tables.
 pub(super) fn kind_of(message: &Message<'_>) -> Option<u8> {
     let [kind, subsystem] = message.kind.to_le_bytes();
-    (u16::from(subsystem) == NFTABLES).then_some(kind)
+    (u16::from(subsystem) == NFNL_SUBSYS_NFTABLES).then_some(kind)
 }
 
 /// A message's type and family, if it is one of nf_tables about a family that we have tables of.
@@ -255,14 +264,14 @@ pub(super) fn body<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
 }
 
 const fn subsystem(kind: u8) -> u16 {
-    NFTABLES << 8 | kind as u16
+    message_type(NFNL_SUBSYS_NFTABLES, kind)
 }
 
 /// The family's number (NFPROTO_).
 const fn number(family: TableFamily) -> u8 {
     match family {
-        TableFamily::Inet => 1,
-        TableFamily::Arp => 3,
-        TableFamily::Bridge => 7,
+        TableFamily::Inet => NFPROTO_INET,
+        TableFamily::Arp => NFPROTO_ARP,
+        TableFamily::Bridge => NFPROTO_BRIDGE,
     }
 }

@@ -41,7 +41,7 @@ fn message(packet: &[u8]) -> Vec<u8> {
 }
 
 fn message_of(prefix: &str, packet: &[u8]) -> Vec<u8> {
-    let attributes = Attributes::default().text(10, prefix).bytes(9, packet);
+    let attributes = Attributes::default().text(NFULA_PREFIX, prefix).bytes(NFULA_PAYLOAD, packet);
     let mut message = vec![0, 0];
     message.extend(LOG_GROUP.to_be_bytes());
     message.extend(attributes.as_bytes());
@@ -92,7 +92,7 @@ fn a_message_that_is_cut_is_none() {
 fn a_packet_that_is_cut_tells_all_or_nothing() {
     for recorded in RECORDED {
         let whole = bytes(recorded);
-        let packet = find(&whole[4..], 9).unwrap();
+        let packet = find(&whole[4..], NFULA_PAYLOAD).unwrap();
         let told = denial(&message(packet)).unwrap();
         let cuts = (0..packet.len()).map(|length| denial(&message(&packet[..length])));
         let cuts: Vec<Option<Denial>> = cuts.collect();

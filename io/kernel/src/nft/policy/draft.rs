@@ -6,8 +6,8 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::TABLE;
 
-use super::super::kind;
 use super::super::socket::Batch;
+use super::super::uapi::*;
 use super::elements::{Element, comment};
 use super::hosts;
 use super::shape::{Chain, FORWARD, INPUT, OUTPUT, Rule, Set};
@@ -66,32 +66,35 @@ impl Draft {
     }
 
     pub(super) fn table(&mut self, flags: u32) {
-        self.push(kind::NEWTABLE, NLM_F_CREATE, in_table().number(2, flags));
+        self.push(NFT_MSG_NEWTABLE, NLM_F_CREATE, in_table().number(NFTA_TABLE_FLAGS, flags));
     }
 
     pub(super) fn delete_table(&mut self) {
-        self.push(kind::DELTABLE, 0, in_table());
+        self.push(NFT_MSG_DELTABLE, 0, in_table());
     }
 
     pub(super) fn set(&mut self, set: &Set) {
         let attributes = in_table()
-            .text(2, &set.name)
-            .number(3, set.flags)
-            .number(4, set.key_type())
-            .number(5, set.key_length());
-        let attributes = set.data_type().into_iter().fold(attributes, |all, kind| all.number(6, kind));
-        let attributes = set.description().into_iter().fold(attributes, |all, one| all.nested(9, one));
-        let attributes = set.notes().into_iter().fold(attributes, |all, notes| all.bytes(13, &notes));
+            .text(NFTA_SET_NAME, &set.name)
+            .number(NFTA_SET_FLAGS, set.flags)
+            .number(NFTA_SET_KEY_TYPE, set.key_type())
+            .number(NFTA_SET_KEY_LEN, set.key_length());
+        let attributes =
+            set.data_type().into_iter().fold(attributes, |all, kind| all.number(NFTA_SET_DATA_TYPE, kind));
+        let attributes =
+            set.description().into_iter().fold(attributes, |all, one| all.nested(NFTA_SET_DESC, one));
+        let attributes =
+            set.notes().into_iter().fold(attributes, |all, notes| all.bytes(NFTA_SET_USERDATA, &notes));
         // The kernel wants a number that is the set's only one in the batch.
-        self.push(kind::NEWSET, NLM_F_CREATE, attributes.number(10, 1));
+        self.push(NFT_MSG_NEWSET, NLM_F_CREATE, attributes.number(NFTA_SET_ID, 1));
     }
 
     pub(super) fn empty_set(&mut self, name: &str) {
-        self.push(kind::DELSETELEM, 0, in_table().text(2, name));
+        self.push(NFT_MSG_DELSETELEM, 0, in_table().text(NFTA_SET_ELEM_LIST_SET, name));
     }
 
     pub(super) fn delete_set(&mut self, name: &str) {
-        self.push(kind::DELSET, 0, in_table().text(2, name));
+        self.push(NFT_MSG_DELSET, 0, in_table().text(NFTA_SET_NAME, name));
     }
 
     /// Makes chains, or writes them again. They may lead to each other.
@@ -102,20 +105,20 @@ impl Draft {
 
     /// Makes a chain without rules, or takes its rules out.
     pub(super) fn empty_chain(&mut self, name: &str) {
-        self.push(kind::NEWCHAIN, NLM_F_CREATE, encode_chain(name));
-        self.push(kind::DELRULE, 0, in_table().text(2, name));
+        self.push(NFT_MSG_NEWCHAIN, NLM_F_CREATE, encode_chain(name));
+        self.push(NFT_MSG_DELRULE, 0, in_table().text(NFTA_RULE_CHAIN, name));
     }
 
     pub(super) fn fill_chain(&mut self, chain: &Chain) {
         for rule in &chain.rules {
-            let attributes = in_table().text(2, &chain.name);
-            self.push(kind::NEWRULE, NLM_F_CREATE | NLM_F_APPEND, encode_rule(attributes, rule));
+            let attributes = in_table().text(NFTA_RULE_CHAIN, &chain.name);
+            self.push(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, encode_rule(attributes, rule));
         }
     }
 
     /// Takes a chain away with its rules.
     pub(super) fn delete_chain(&mut self, name: &str) {
-        self.push(kind::DELCHAIN, 0, in_table().text(3, name));
+        self.push(NFT_MSG_DELCHAIN, 0, in_table().text(NFTA_CHAIN_NAME, name));
     }
 
     /// Puts an element in, or takes it out.
@@ -133,7 +136,7 @@ impl Draft {
         for (set, (reason, elements)) in std::mem::take(&mut self.waiting) {
             let mut list = Attributes::default();
             for element in &elements {
-                list = list.nested(1, element.encode(self.puts));
+                list = list.nested(NFTA_LIST_ELEM, element.encode(self.puts));
                 if list.len() > IN_A_MESSAGE {
                     self.list(reason, &set, std::mem::take(&mut list));
                 }
@@ -145,8 +148,10 @@ impl Draft {
     }
 
     fn list(&mut self, reason: For, set: &str, list: Attributes) {
-        let attributes = in_table().text(2, set).nested(3, list);
-        let (kind, flags) = if self.puts { (kind::NEWSETELEM, NLM_F_CREATE) } else { (kind::DELSETELEM, 0) };
+        let attributes =
+            in_table().text(NFTA_SET_ELEM_LIST_SET, set).nested(NFTA_SET_ELEM_LIST_ELEMENTS, list);
+        let (kind, flags) =
+            if self.puts { (NFT_MSG_NEWSETELEM, NLM_F_CREATE) } else { (NFT_MSG_DELSETELEM, 0) };
         self.add(reason, kind, flags, attributes);
     }
 
@@ -163,39 +168,46 @@ impl Draft {
 
 /// What begins every message.
 pub(super) fn in_table() -> Attributes {
-    Attributes::default().text(1, TABLE)
+    Attributes::default().text(NFTA_TABLE_NAME, TABLE)
 }
 
 /// The chain as the kernel is asked for it, and tells of it.
 pub(super) fn encode_chain(name: &str) -> Attributes {
-    /// NF_ACCEPT.
-    const ACCEPT: u32 = 1;
-    let attributes = in_table().text(3, name);
-    // NF_INET_PRE_ROUTING, NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING. What IPVS sends on to a server
-    // never gets to the second, as ours stand behind it (net/netfilter/ipvs/ip_vs_core.c, `ip_vs_ops4`): it is judged as it
+    let attributes = in_table().text(NFTA_CHAIN_NAME, name);
+    // What IPVS sends on to a server
+    // never gets to `INPUT`, as ours stand behind it (net/netfilter/ipvs/ip_vs_core.c, `ip_vs_ops4`): it is judged as it
     // leaves, when the server is known. Connections are tracked from -200 on, and destinations translated from -100 on
     // (linux/netfilter_ipv4.h, `enum nf_ip_hook_priorities`).
     let (place, priority): (u32, i32) = match name {
-        hosts::RAW => (0, -290),
-        hosts::BEFORE => (0, -150),
-        INPUT => (1, 110),
-        hosts::IN => (1, 120),
-        hosts::FORWARD => (2, -10),
-        FORWARD => (2, 0),
-        hosts::RAW_OUT => (3, -290),
-        OUTPUT => (3, 0),
-        hosts::OUT => (3, 10),
-        hosts::OUT_TRANSLATED => (4, -150),
+        hosts::RAW => (NF_INET_PRE_ROUTING, -290),
+        hosts::BEFORE => (NF_INET_PRE_ROUTING, -150),
+        INPUT => (NF_INET_LOCAL_IN, 110),
+        hosts::IN => (NF_INET_LOCAL_IN, 120),
+        hosts::FORWARD => (NF_INET_FORWARD, -10),
+        FORWARD => (NF_INET_FORWARD, 0),
+        hosts::RAW_OUT => (NF_INET_LOCAL_OUT, -290),
+        OUTPUT => (NF_INET_LOCAL_OUT, 0),
+        hosts::OUT => (NF_INET_LOCAL_OUT, 10),
+        hosts::OUT_TRANSLATED => (NF_INET_POST_ROUTING, -150),
         _ => return attributes,
     };
-    let hook = Attributes::default().number(1, place).number(2, priority.cast_unsigned());
-    attributes.nested(4, hook).number(5, ACCEPT).text(7, "filter")
+    let hook = Attributes::default()
+        .number(NFTA_HOOK_HOOKNUM, place)
+        .number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+    attributes
+        .nested(NFTA_CHAIN_HOOK, hook)
+        .number(NFTA_CHAIN_POLICY, NF_ACCEPT.cast_unsigned())
+        .text(NFTA_CHAIN_TYPE, "filter")
 }
 
 /// A rule behind what is said of it beside.
 pub(super) fn encode_rule(attributes: Attributes, rule: &Rule) -> Attributes {
     let list = Attributes::default();
-    let list = rule.expressions.iter().fold(list, |list, one| list.nested(1, one.clone()));
-    let attributes = attributes.nested(4, list);
-    if rule.about.is_empty() { attributes } else { attributes.bytes(7, &comment(&rule.about)) }
+    let list = rule.expressions.iter().fold(list, |list, one| list.nested(NFTA_LIST_ELEM, one.clone()));
+    let attributes = attributes.nested(NFTA_RULE_EXPRESSIONS, list);
+    if rule.about.is_empty() {
+        attributes
+    } else {
+        attributes.bytes(NFTA_RULE_USERDATA, &comment(&rule.about))
+    }
 }

@@ -8,6 +8,7 @@ use tartan_dataplane::policy::{
 };
 use tartan_model::{Cidr, Family, IfName, Mac};
 
+use super::super::uapi::*;
 use super::hosts::{Place, open_set};
 use super::peers::{
     PortMap, address_set_name, identity_chain, identity_prefix, members_set, ranges_map, remotes_chain,
@@ -15,17 +16,6 @@ use super::peers::{
 use super::shape::{Leads, NOW, here_set, itself_set, judged_map, own_set, to_node_set};
 use super::strays::STATIONS;
 use crate::wire::{self, Attributes, address, octets};
-
-const KEY: u16 = 1;
-const DATA: u16 = 2;
-const FLAGS: u16 = 3;
-const COMMENT: u16 = 6;
-const PAD: u16 = 8;
-const KEY_END: u16 = 10;
-const VALUE: u16 = 1;
-const VERDICT: u16 = 2;
-/// The key is the first behind a range (NFT_SET_ELEM_INTERVAL_END).
-const BEHIND: u32 = 1;
 
 /// An element of one of the sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,19 +36,19 @@ impl Element {
 
     /// All of it, or only what tells it from others.
     pub(super) fn encode(&self, whole: bool) -> Attributes {
-        let value = |bytes: &[u8]| Attributes::default().bytes(VALUE, bytes);
-        let mut all = Attributes::default().nested(KEY, value(&self.key));
+        let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
+        let mut all = Attributes::default().nested(NFTA_SET_ELEM_KEY, value(&self.key));
         if self.is_behind {
-            all = all.number(FLAGS, BEHIND);
+            all = all.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
         }
         if let Some(end) = &self.end {
-            all = all.nested(KEY_END, value(end));
+            all = all.nested(NFTA_SET_ELEM_KEY_END, value(end));
         }
         if let Some(leads) = self.leads.as_ref().filter(|_| whole) {
-            all = all.nested(DATA, leads.encode());
+            all = all.nested(NFTA_SET_ELEM_DATA, leads.encode());
         }
         if whole && !self.about.is_empty() {
-            all = all.bytes(COMMENT, &comment(&self.about));
+            all = all.bytes(NFTA_SET_ELEM_USERDATA, &comment(&self.about));
         }
         all
     }
@@ -68,16 +58,16 @@ impl Element {
         let mut element = Element::new(set.into(), Vec::new(), None);
         for (kind, value) in wire::attributes(bytes) {
             match kind {
-                KEY => element.key = wire::find(value, VALUE)?.to_vec(),
-                KEY_END => element.end = Some(wire::find(value, VALUE)?.to_vec()),
-                DATA => element.leads = Some(leads(wire::find(value, VERDICT)?)?),
-                FLAGS => match wire::short(value)? {
+                NFTA_SET_ELEM_KEY => element.key = wire::find(value, NFTA_DATA_VALUE)?.to_vec(),
+                NFTA_SET_ELEM_KEY_END => element.end = Some(wire::find(value, NFTA_DATA_VALUE)?.to_vec()),
+                NFTA_SET_ELEM_DATA => element.leads = Some(leads(wire::find(value, NFTA_DATA_VERDICT)?)?),
+                NFTA_SET_ELEM_FLAGS => match wire::short(value)? {
                     0 => {}
-                    BEHIND => element.is_behind = true,
+                    NFT_SET_ELEM_INTERVAL_END => element.is_behind = true,
                     _ => return None,
                 },
-                COMMENT => element.about = uncomment(value)?,
-                PAD => {}
+                NFTA_SET_ELEM_USERDATA => element.about = uncomment(value)?,
+                NFTA_SET_ELEM_PAD => {}
                 _ => return None,
             }
         }
@@ -87,12 +77,12 @@ impl Element {
 
 /// What a verdict says; None if it is none of ours.
 pub(super) fn leads(verdict: &[u8]) -> Option<Leads> {
-    let chain = || Some(wire::text(wire::find(verdict, 2)?)?.to_owned());
-    match wire::short(wire::find(verdict, 1)?)? as i32 {
-        1 => Some(Leads::Accept),
-        -5 => Some(Leads::Return),
-        -3 => chain().map(Leads::Jump),
-        -4 => chain().map(Leads::Goto),
+    let chain = || Some(wire::text(wire::find(verdict, NFTA_VERDICT_CHAIN)?)?.to_owned());
+    match wire::short(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
+        NF_ACCEPT => Some(Leads::Accept),
+        NFT_RETURN => Some(Leads::Return),
+        NFT_JUMP => chain().map(Leads::Jump),
+        NFT_GOTO => chain().map(Leads::Goto),
         _ => None,
     }
 }
@@ -105,12 +95,12 @@ pub(super) fn comment(about: &str) -> Vec<u8> {
     text.truncate(250);
     text.push(0);
     let length = u8::try_from(text.len()).unwrap_or(u8::MAX);
-    [&[0, length][..], &text].concat()
+    [&[NFTNL_UDATA_RULE_COMMENT, length][..], &text].concat()
 }
 
 /// The text of a comment; None if the bytes say more, or something else.
 pub(super) fn uncomment(bytes: &[u8]) -> Option<String> {
-    let [0, length, text @ ..] = bytes else { return None };
+    let [NFTNL_UDATA_RULE_COMMENT, length, text @ ..] = bytes else { return None };
     let text = text.strip_suffix(&[0])?;
     (text.len() + 1 == usize::from(*length)).then(|| String::from_utf8(text.to_vec()).ok()).flatten()
 }

@@ -10,16 +10,15 @@ use tartan_dataplane::nftables::{Field, Statement};
 use tartan_dataplane::policy::{Direction, HostJudged, Stage};
 use tartan_model::{Family, IfName};
 
-use super::super::encode::{LOCAL, NOT_EQUAL, compare, expressions, load, source_type};
+use super::super::encode::{compare, expressions, load, source_type};
+use super::super::uapi::*;
 use super::peers::{identity_chain, is_by_packet};
 use super::shape::{
-    A_LINK, CONCAT, Chain, DENY_ODD, INTERVAL, JUDGED, MAP, Rule, Set, address, among_neighbors, here_set,
-    known, word,
+    A_LINK, Chain, DENY_ODD, JUDGED, Rule, Set, address, among_neighbors, here_set, known, word,
 };
 use super::terms::{
-    FROM_PORT, INVALID, ORIGINAL, PROTOCOL, REPLY, TO_PORT, UNTRACKED, accept, back, called, end, goes, goto,
-    in_header, is_in_state, is_of_node, is_translated, jump, looked_up, mapped, own_end, registers, rule,
-    rule_if, tracked,
+    INVALID, UNTRACKED, accept, back, called, end, goes, goto, in_header, is_in_state, is_of_node,
+    is_translated, jump, looked_up, mapped, own_end, registers, rule, rule_if, tracked,
 };
 use crate::wire::Attributes;
 
@@ -57,8 +56,8 @@ const MAY_PASS: u32 = 0x0400_0000;
 /// The loopback interface, as long as names of interfaces are.
 const LOOPBACK: &[u8] = b"lo\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
-const IPV4_OPEN: &[(u32, u32)] = &[(7, 4), (12, 1), (13, 2)];
-const IPV6_OPEN: &[(u32, u32)] = &[(8, 16), (12, 1), (13, 2)];
+const IPV4_OPEN: &[(u32, u32)] = &[(TYPE_IPADDR, 4), (TYPE_INET_PROTOCOL, 1), (TYPE_INET_SERVICE, 2)];
+const IPV6_OPEN: &[(u32, u32)] = &[(TYPE_IP6ADDR, 16), (TYPE_INET_PROTOCOL, 1), (TYPE_INET_SERVICE, 2)];
 
 /// A stage and a direction at which links are judged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,7 +86,7 @@ impl Place {
 
     /// The map from links to chains.
     pub(super) fn links(self) -> Set {
-        Set::new(format!("links_{}", self.word()), MAP, A_LINK)
+        Set::new(format!("links_{}", self.word()), NFT_SET_MAP, A_LINK)
     }
 
     /// The chain of a link, or of all that have none.
@@ -137,7 +136,7 @@ pub(super) fn open_set(direction: Direction, family: Family) -> Set {
         Family::Ipv4 => IPV4_OPEN,
         Family::Ipv6 => IPV6_OPEN,
     };
-    Set::new(format!("open_{direction}_{}", word(family)), INTERVAL | CONCAT, parts)
+    Set::new(format!("open_{direction}_{}", word(family)), NFT_SET_INTERVAL | NFT_SET_CONCAT, parts)
 }
 
 /// All of them, if there are any.
@@ -151,8 +150,8 @@ pub(super) fn link(row: &HostJudged) -> ([Set; 2], Chain) {
     let HostJudged { stage, direction, .. } = *row;
     let place = Place { stage, direction };
     let name = row.interface.as_ref();
-    let maps =
-        Family::ALL.map(|family| Set::new(place.own_map(name, family), MAP | INTERVAL, address(family)));
+    let maps = Family::ALL
+        .map(|family| Set::new(place.own_map(name, family), NFT_SET_MAP | NFT_SET_INTERVAL, address(family)));
     let mut rules = Vec::new();
     if stage == Stage::Local {
         rules.push(rule_if(is_in_state(INVALID), goto(DENY_ODD)));
@@ -200,7 +199,7 @@ pub(super) fn chains(stages: &BTreeSet<Stage>) -> Vec<Chain> {
 /// are not tracked, and those of pods of this node.
 fn passes(link: Field) -> Vec<Rule> {
     let mut rules = vec![within_node(link), known(), rule_if(is_in_state(UNTRACKED), accept())];
-    rules.extend([ORIGINAL, REPLY].into_iter().flat_map(|of| of_pod(of, &accept())));
+    rules.extend([IP_CT_DIR_ORIGINAL, IP_CT_DIR_REPLY].into_iter().flat_map(|of| of_pod(of, &accept())));
     rules
 }
 
@@ -217,16 +216,24 @@ fn of_pod(end_of: u8, then: &Attributes) -> [Rule; 2] {
 /// the store may be behind a Service.
 fn is_open(direction: Direction) -> Vec<Rule> {
     let rule_for = |address: Attributes, port: Attributes, family: Family| {
-        let protocol = tracked(PROTOCOL, None, registers(family));
+        let protocol = tracked(NFT_CT_PROTOCOL, None, registers(family));
         rule([address, protocol, port, looked_up(&open_set(direction, family).name), goto(JUDGED)])
     };
     let mut rules = Vec::new();
     for family in Family::ALL {
         let port = registers(family) + 1;
-        let other = if direction == Direction::Ingress { ORIGINAL } else { REPLY };
-        rules.push(rule_for(end(other, family, 0), tracked(FROM_PORT, Some(REPLY), port), family));
+        let other = if direction == Direction::Ingress { IP_CT_DIR_ORIGINAL } else { IP_CT_DIR_REPLY };
+        rules.push(rule_for(
+            end(other, family, 0),
+            tracked(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_REPLY), port),
+            family,
+        ));
         if direction == Direction::Egress {
-            rules.push(rule_for(called(family), tracked(TO_PORT, Some(ORIGINAL), port), family));
+            rules.push(rule_for(
+                called(family),
+                tracked(NFT_CT_PROTO_DST, Some(IP_CT_DIR_ORIGINAL), port),
+                family,
+            ));
         }
     }
     rules
@@ -262,7 +269,7 @@ fn judged_by(place: Place, link: Field) -> Vec<Rule> {
 fn to_node(asks_called: bool) -> Vec<Rule> {
     let mut rules = passes(Field::Iifname);
     rules.extend(asks_called.then(|| may_pass(JUDGED)));
-    rules.push(rule_if(goes(REPLY), goto(ANSWERS_IN)));
+    rules.push(rule_if(goes(IP_CT_DIR_REPLY), goto(ANSWERS_IN)));
     rules.extend(judged_by(LOCAL_IN, Field::Iifname));
     rules
 }
@@ -271,8 +278,8 @@ fn to_node(asks_called: bool) -> Vec<Rule> {
 /// link a packet leaves whose destination was translated is only known later.
 fn from_node() -> Vec<Rule> {
     let mut rules = passes(Field::Oifname);
-    rules.push(rule([source_type(), compare(NOT_EQUAL, &LOCAL.to_ne_bytes()), accept()]));
-    rules.push(rule_if(goes(REPLY), goto(ANSWERS_OUT)));
+    rules.push(rule([source_type(), compare(NFT_CMP_NEQ, &RTN_LOCAL.to_ne_bytes()), accept()]));
+    rules.push(rule_if(goes(IP_CT_DIR_REPLY), goto(ANSWERS_OUT)));
     rules.extend(is_open(Direction::Egress));
     rules.push(rule_if(is_translated(), accept()));
     rules.extend([rule([jump(&LOCAL_OUT.by(Field::Oifname))]), rule([goto(JUDGED)])]);
@@ -281,7 +288,7 @@ fn from_node() -> Vec<Rule> {
 
 /// Packets of others come here, too.
 fn translated() -> Rule {
-    rule_if([is_translated(), goes(ORIGINAL), is_of_node()].concat(), goto(TRANSLATED))
+    rule_if([is_translated(), goes(IP_CT_DIR_ORIGINAL), is_of_node()].concat(), goto(TRANSLATED))
 }
 
 /// Where the address that was called counts, the client's next packet decides: an answer does not show that address.
@@ -293,7 +300,7 @@ fn answers_out(asks_called: bool) -> Vec<Rule> {
 fn forwarded(asks_called: bool) -> Vec<Rule> {
     let mut rules = vec![known(), rule_if(is_in_state(UNTRACKED), accept())];
     if asks_called {
-        rules.extend([may_pass(LEAVES_BY), rule_if(goes(REPLY), goto(LEAVES_BY))]);
+        rules.extend([may_pass(LEAVES_BY), rule_if(goes(IP_CT_DIR_REPLY), goto(LEAVES_BY))]);
     }
     rules.extend([rule([jump(CAME_BY)]), rule([goto(LEAVES_BY)])]);
     rules
@@ -302,12 +309,12 @@ fn forwarded(asks_called: bool) -> Vec<Rule> {
 /// A pod's own link is none of the node's.
 fn of_forwarded(direction: Direction) -> Vec<Rule> {
     let (pod, usual, of_answers) = match direction {
-        Direction::Ingress => (ORIGINAL, Field::Iifname, Field::Oifname),
-        Direction::Egress => (REPLY, Field::Oifname, Field::Iifname),
+        Direction::Ingress => (IP_CT_DIR_ORIGINAL, Field::Iifname, Field::Oifname),
+        Direction::Egress => (IP_CT_DIR_REPLY, Field::Oifname, Field::Iifname),
     };
     let place = Place { stage: Stage::Forwarded, direction };
     let mut rules = Vec::from(of_pod(pod, &back()));
-    rules.push(rule_if(goes(REPLY), goto(&place.by(of_answers))));
+    rules.push(rule_if(goes(IP_CT_DIR_REPLY), goto(&place.by(of_answers))));
     rules.push(rule([goto(&place.by(usual))]));
     rules
 }
@@ -324,9 +331,9 @@ fn before() -> Vec<Rule> {
         within_node(Field::Iifname),
         known(),
         rule_if(is_in_state(INVALID | UNTRACKED), accept()),
-        rule_if(goes(REPLY), accept()),
+        rule_if(goes(IP_CT_DIR_REPLY), accept()),
     ];
-    rules.extend(of_pod(ORIGINAL, &accept()));
+    rules.extend(of_pod(IP_CT_DIR_ORIGINAL, &accept()));
     rules.extend(is_open_by_packet(true, false));
     rules.push(rule([jump(&place.by(Field::Iifname))]));
     rules.push(rule(expressions(&Statement::Mark(MAY_PASS))));

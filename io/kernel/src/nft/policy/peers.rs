@@ -7,24 +7,25 @@ use tartan_dataplane::policy::{
 use tartan_model::Family;
 
 use super::super::encode::{expressions, load};
-use super::shape::{CONCAT, Chain, INTERVAL, Leads, MAP, Rule, Set, address, here_set, log_prefix, logs};
+use super::super::uapi::*;
+use super::shape::{Chain, Leads, Rule, Set, address, here_set, log_prefix, logs};
 use super::strays;
 use super::terms::{
-    FROM_PORT, NEW, ORIGINAL, PROTOCOL, REPLY, TO_PORT, back, end, goto, is_in_state, jump, looked_up,
-    mapped, not_in, other_end, rule, rule_if, tracked,
+    NEW, back, end, goto, is_in_state, jump, looked_up, mapped, not_in, other_end, rule, rule_if, tracked,
 };
 use crate::wire::Attributes;
 
 /// ICMP and ICMPv6, whose messages have types and codes instead of ports.
-const WITH_TYPES: [u8; 2] = [1, 58];
+const WITH_TYPES: [u8; 2] = [IPPROTO_ICMP, IPPROTO_ICMPV6];
 
 /// The bit of the packet mark by which a tier says that a connection may be. Those before the last are jumped to: the kernel
 /// lets chains lead on 16 deep only, and follows each way through them by itself (net/netfilter/nf_tables_api.c,
 /// `nft_chain_validate`).
 const ALLOWED: u32 = 0x0800_0000;
 
-const PROTOCOL_PORT: &[(u32, u32)] = &[(12, 1), (13, 2)];
-const PROTOCOL_PORTS: &[(u32, u32)] = &[(12, 1), (13, 2), (13, 2)];
+const PROTOCOL_PORT: &[(u32, u32)] = &[(TYPE_INET_PROTOCOL, 1), (TYPE_INET_SERVICE, 2)];
+const PROTOCOL_PORTS: &[(u32, u32)] =
+    &[(TYPE_INET_PROTOCOL, 1), (TYPE_INET_SERVICE, 2), (TYPE_INET_SERVICE, 2)];
 
 pub(super) fn address_set_name(id: AddressSetId, family: Family) -> String {
     format!("a{}_{id}", digit(family))
@@ -81,7 +82,7 @@ impl PortMap {
 
     pub(super) fn set(self, identity: IdentityId) -> Set {
         let parts = if self == PortMap::Both { PROTOCOL_PORTS } else { PROTOCOL_PORT };
-        Set::new(self.name(identity), MAP | INTERVAL | CONCAT, parts)
+        Set::new(self.name(identity), NFT_SET_MAP | NFT_SET_INTERVAL | NFT_SET_CONCAT, parts)
     }
 
     /// Puts its key into the registers. What a packet says itself stands where its ports do: ICMP has type and code there, which
@@ -89,18 +90,18 @@ impl PortMap {
     fn key(self, by_packet: bool) -> Vec<Attributes> {
         let client = |register| match by_packet {
             true => load(Field::SourcePort, register),
-            false => tracked(FROM_PORT, Some(ORIGINAL), register),
+            false => tracked(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_ORIGINAL), register),
         };
         let server = || match by_packet {
             true => load(Field::DestinationPort, 1),
-            false => tracked(FROM_PORT, Some(REPLY), 1),
+            false => tracked(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_REPLY), 1),
         };
-        let protocol = if by_packet { load(Field::Protocol, 0) } else { tracked(PROTOCOL, None, 0) };
+        let protocol = if by_packet { load(Field::Protocol, 0) } else { tracked(NFT_CT_PROTOCOL, None, 0) };
         match self {
             PortMap::Server => vec![protocol, server()],
             PortMap::Both => vec![protocol, server(), client(2)],
             PortMap::Types if by_packet => vec![protocol, client(1)],
-            PortMap::Types => vec![protocol, tracked(TO_PORT, Some(ORIGINAL), 1)],
+            PortMap::Types => vec![protocol, tracked(NFT_CT_PROTO_DST, Some(IP_CT_DIR_ORIGINAL), 1)],
         }
     }
 }
@@ -147,7 +148,7 @@ pub(super) const fn is_by_packet(stage: Stage) -> bool {
 
 /// A set of addresses: ranges, and not a map to verdicts, as of such the kernel goes through all elements with each new rule.
 pub(super) fn address_sets(id: AddressSetId) -> [Set; 2] {
-    Family::ALL.map(|family| Set::new(address_set_name(id, family), INTERVAL, address(family)))
+    Family::ALL.map(|family| Set::new(address_set_name(id, family), NFT_SET_INTERVAL, address(family)))
 }
 
 /// What remotes are made of.
@@ -217,7 +218,7 @@ pub(super) fn remotes(row: &PeerSet) -> Others {
         rules.extend(in_order(row, last, ends));
     } else {
         for family in Family::ALL {
-            let set = Set::new(ranges_map(id, family), MAP | INTERVAL, address(family));
+            let set = Set::new(ranges_map(id, family), NFT_SET_MAP | NFT_SET_INTERVAL, address(family));
             rules.push(rule_if(other(family), mapped(&set.name)));
             ranges.push(set);
         }
@@ -262,8 +263,8 @@ fn log(by_packet: bool, direction: Direction) -> Rule {
 /// The chain of an identity with these maps: from ports to remotes.
 pub(super) fn identity(row: &Identity, maps: &[PortMap]) -> Chain {
     let by_packet = is_by_packet(row.stage);
-    let from_elsewhere =
-        Family::ALL.map(|family| rule([end(ORIGINAL, family, 0), not_in(&here_set(family)), back()]));
+    let from_elsewhere = Family::ALL
+        .map(|family| rule([end(IP_CT_DIR_ORIGINAL, family, 0), not_in(&here_set(family)), back()]));
     let mut rules: Vec<Rule> = match (row.is_remote, row.direction) {
         (false, _) => Vec::new(),
         (true, Direction::Ingress) => from_elsewhere.into(),

@@ -10,8 +10,8 @@ use tartan_dataplane::policy::{
 };
 use tartan_model::{Family, IfName};
 
-use super::super::kind;
 use super::super::socket::Nftables;
+use super::super::uapi::*;
 use super::draft::in_table;
 use super::elements::{
     Element, addresses_of, identity_of, judgement, leads, read_itself, read_judged, read_link, read_member,
@@ -45,8 +45,8 @@ pub(super) struct Found {
 /// When the kernel cannot be read.
 pub(super) fn read(nft: &mut Nftables) -> Result<Option<Found>, KernelError> {
     let all = Attributes::default;
-    let tables = nft.dump(kind::GETTABLE, TableFamily::Inet, &all(), |body| {
-        is_ours(body).then(|| (number(body, 7), number(body, 2).unwrap_or(0)))
+    let tables = nft.dump(NFT_MSG_GETTABLE, TableFamily::Inet, &all(), |body| {
+        is_ours(body).then(|| (number(body, NFTA_TABLE_OWNER), number(body, NFTA_TABLE_FLAGS).unwrap_or(0)))
     })?;
     let Some((owner, flags)) = tables.into_iter().next() else { return Ok(None) };
     let mut reading =
@@ -82,14 +82,14 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Option<Found>, KernelError> {
 /// # Errors
 /// When the kernel cannot be read.
 pub(super) fn counted(nft: &mut Nftables) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
-    const PACKETS: u16 = 2;
     let mut counted = Vec::new();
     for (chain, direction) in shape::COUNTING {
-        let in_chain = in_table().text(2, chain);
-        let packets = nft.dump(kind::GETRULE, TableFamily::Inet, &in_chain, |rule| {
+        let in_chain = in_table().text(NFTA_RULE_CHAIN, chain);
+        let packets = nft.dump(NFT_MSG_GETRULE, TableFamily::Inet, &in_chain, |rule| {
             // An older kernel may tell of other chains too (net/netfilter/nf_tables_api.c, `nf_tables_dump_rules`).
-            let is_it = is_ours(rule) && wire::find(rule, 2).and_then(wire::text) == Some(chain);
-            wire::find(data_of(rule, "counter").filter(|_| is_it)?, PACKETS).and_then(wire::long)
+            let is_it =
+                is_ours(rule) && wire::find(rule, NFTA_RULE_CHAIN).and_then(wire::text) == Some(chain);
+            wire::find(data_of(rule, "counter").filter(|_| is_it)?, NFTA_COUNTER_PACKETS).and_then(wire::long)
         })?;
         counted.push((direction, packets.into_iter().fold(0, u64::saturating_add)));
     }
@@ -118,10 +118,11 @@ impl Reading<'_> {
             }
         };
         let inet = TableFamily::Inet;
-        self.sets = self.nft.dump(kind::GETSET, inet, &in_table(), named(2))?.into_iter().collect();
-        let chains = self.nft.dump(kind::GETCHAIN, inet, &in_table(), named(3))?;
+        self.sets =
+            self.nft.dump(NFT_MSG_GETSET, inet, &in_table(), named(NFTA_SET_NAME))?.into_iter().collect();
+        let chains = self.nft.dump(NFT_MSG_GETCHAIN, inet, &in_table(), named(NFTA_CHAIN_NAME))?;
         self.chains = chains.into_iter().map(|(name, body)| (name, (body, Vec::new()))).collect();
-        for (chain, rule) in self.nft.dump(kind::GETRULE, inet, &in_table(), named(2))? {
+        for (chain, rule) in self.nft.dump(NFT_MSG_GETRULE, inet, &in_table(), named(NFTA_RULE_CHAIN))? {
             if let Some((_, rules)) = self.chains.get_mut(&chain) {
                 rules.push(rule);
             }
@@ -153,12 +154,16 @@ impl Reading<'_> {
             return Ok(None);
         }
         self.sets.remove(&set.name);
-        let lists =
-            self.nft.dump(kind::GETSETELEM, TableFamily::Inet, &in_table().text(2, &set.name), |body| {
-                let list = wire::find(body, 3).unwrap_or_default();
+        let lists = self.nft.dump(
+            NFT_MSG_GETSETELEM,
+            TableFamily::Inet,
+            &in_table().text(NFTA_SET_ELEM_LIST_SET, &set.name),
+            |body| {
+                let list = wire::find(body, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
                 let decode = |(_, bytes)| Element::decode(&set.name, bytes);
                 Some(wire::attributes(list).map(decode).collect::<Vec<_>>())
-            })?;
+            },
+        )?;
         let all: Vec<Option<Element>> = lists.into_iter().flatten().collect();
         self.found.is_strange |= all.iter().any(Option::is_none);
         Ok(Some(all.into_iter().flatten().collect()))
@@ -396,7 +401,7 @@ fn read_tier(rules: &[Vec<u8>], direction: Direction, is_last: bool) -> Option<P
     let (end, steps) = rules.split_last()?;
     // Each set has a rule for each family.
     let steps = steps.iter().step_by(Family::ALL.len()).map(|rule| {
-        let set = wire::text(wire::find(data_of(rule, "lookup")?, 1)?)?;
+        let set = wire::text(wire::find(data_of(rule, "lookup")?, NFTA_LOOKUP_SET)?)?;
         Some((addresses_of(set)?, becomes(rule)?))
     });
     Some(PeerTier { steps: steps.collect::<Option<_>>()?, end: becomes(end)? })
@@ -404,7 +409,7 @@ fn read_tier(rules: &[Vec<u8>], direction: Direction, is_last: bool) -> Option<P
 
 /// What is said of a rule for people.
 fn comment_of(rule: &[u8]) -> Option<String> {
-    wire::find(rule, 7).map_or(Some(String::new()), uncomment)
+    wire::find(rule, NFTA_RULE_USERDATA).map_or(Some(String::new()), uncomment)
 }
 
 /// The chain that a rule goes on in.
@@ -417,13 +422,14 @@ fn goes_to(rule: &[u8]) -> Option<String> {
 
 /// Where a rule leads.
 fn verdict_of(rule: &[u8]) -> Option<Leads> {
-    const VERDICT: u16 = 2;
-    leads(wire::find(wire::find(data_of(rule, "immediate")?, 2)?, VERDICT)?)
+    leads(wire::find(wire::find(data_of(rule, "immediate")?, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VERDICT)?)
 }
 
 /// What is said of the first expression of a rule that has this name.
 fn data_of<'a>(rule: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    let expressions = wire::attributes(wire::find(rule, 4)?).map(|(_, expression)| expression);
-    let mut named = expressions.filter(|one| wire::find(one, 1).and_then(wire::text) == Some(name));
-    named.next().and_then(|expression| wire::find(expression, 2))
+    let expressions =
+        wire::attributes(wire::find(rule, NFTA_RULE_EXPRESSIONS)?).map(|(_, expression)| expression);
+    let mut named =
+        expressions.filter(|one| wire::find(one, NFTA_EXPR_NAME).and_then(wire::text) == Some(name));
+    named.next().and_then(|expression| wire::find(expression, NFTA_EXPR_DATA))
 }

@@ -1,20 +1,19 @@
 //! Whether what the kernel tells of a set, chain or rule is what is written for it.
 
+use super::super::uapi::*;
 use super::draft::{encode_chain, encode_rule};
 use super::shape::{Chain, Rule, Set};
 use crate::wire::{self, Attributes};
 
 pub(super) fn is_set(set: &Set, body: &[u8]) -> bool {
     let number = |kind| wire::find(body, kind).and_then(wire::short).unwrap_or(0);
-    // Flags, type and length of the key, type of the values.
     let wanted = [set.flags, set.key_type(), set.key_length(), set.data_type().unwrap_or(0)];
-    [3, 4, 5, 6].map(number) == wanted
+    [NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_DATA_TYPE].map(number) == wanted
 }
 
 /// A chain and its rules, in order.
 pub(super) fn is_chain(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bool {
-    /// Where packets enter by themselves, what becomes of those that pass, what the chain may do.
-    const BASE: [u16; 3] = [4, 5, 7];
+    const BASE: [u16; 3] = [NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE];
     let wanted = encode_chain(&chain.name);
     let base = |body| BASE.map(|kind| wire::marked(body).find(|(found, ..)| *found == kind));
     let same = base(wanted.as_bytes()).into_iter().zip(base(body)).all(|pair| match pair {
@@ -27,14 +26,12 @@ pub(super) fn is_chain(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bool {
 }
 
 fn is_rule(rule: &Rule, body: &[u8]) -> bool {
-    const EXPRESSIONS: u16 = 4;
-    const COMMENT: u16 = 7;
     let wanted = encode_rule(Attributes::default(), rule);
     let [ours, found] = [wanted.as_bytes(), body].map(|body| {
-        let list = wire::find(body, EXPRESSIONS).unwrap_or_default();
+        let list = wire::find(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
         wire::attributes(list).map(|(_, expression)| expression).collect::<Vec<_>>()
     });
-    wire::find(wanted.as_bytes(), COMMENT) == wire::find(body, COMMENT)
+    wire::find(wanted.as_bytes(), NFTA_RULE_USERDATA) == wire::find(body, NFTA_RULE_USERDATA)
         && ours.len() == found.len()
         && ours.iter().zip(found).all(|(wanted, found)| is_expression(wanted, found))
 }
@@ -42,8 +39,8 @@ fn is_rule(rule: &Rule, body: &[u8]) -> bool {
 /// The kernel may tell more of an expression than was asked for: it is what is usual then.
 fn is_expression(wanted: &[u8], found: &[u8]) -> bool {
     let [(name, wanted), (same_name, found)] = [wanted, found].map(|bytes| {
-        let name = wire::find(bytes, 1).and_then(wire::text).unwrap_or_default();
-        (name, wire::find(bytes, 2).unwrap_or_default())
+        let name = wire::find(bytes, NFTA_EXPR_NAME).and_then(wire::text).unwrap_or_default();
+        (name, wire::find(bytes, NFTA_EXPR_DATA).unwrap_or_default())
     });
     let registers = registers(name);
     // What was counted is not what was written.
@@ -71,11 +68,15 @@ fn is_within(holds: bool, wanted: &[u8], found: &[u8]) -> bool {
 /// Which attributes of an expression are registers.
 fn registers(name: &str) -> &'static [u16] {
     match name {
-        "ct" => &[1, 4],
-        "bitwise" => &[1, 2],
-        "lookup" => &[2, 3],
-        "meta" => &[1, 3],
-        "payload" | "cmp" | "immediate" | "fib" | "rt" => &[1],
+        "ct" => &[NFTA_CT_DREG, NFTA_CT_SREG],
+        "bitwise" => &[NFTA_BITWISE_SREG, NFTA_BITWISE_DREG],
+        "lookup" => &[NFTA_LOOKUP_SREG, NFTA_LOOKUP_DREG],
+        "meta" => &[NFTA_META_DREG, NFTA_META_SREG],
+        "payload" => &[NFTA_PAYLOAD_DREG],
+        "cmp" => &[NFTA_CMP_SREG],
+        "immediate" => &[NFTA_IMMEDIATE_DREG],
+        "fib" => &[NFTA_FIB_DREG],
+        "rt" => &[NFTA_RT_DREG],
         _ => &[],
     }
 }
@@ -83,9 +84,8 @@ fn registers(name: &str) -> &'static [u16] {
 /// A register of 16 bytes is four of 4 bytes, and the kernel tells of it by the larger one's number where it can
 /// (net/netfilter/nf_tables_api.c, `nft_dump_register`).
 fn register(value: &[u8]) -> Option<u32> {
-    const FIRST_SMALL: u32 = 8;
     wire::short(value).map(|number| match number {
-        1..=4 => FIRST_SMALL + (number - 1) * 4,
+        NFT_REG_1..=NFT_REG_4 => NFT_REG32_00 + (number - NFT_REG_1) * 4,
         number => number,
     })
 }

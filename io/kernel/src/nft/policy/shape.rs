@@ -13,11 +13,12 @@ use tartan_dataplane::policy::{Direction, Epoch, Judgement, MARK_MASK, Stage};
 use tartan_model::Family;
 
 use super::super::encode::{
-    EQUAL, FIRST_REGISTER, bits_of, compare, expression, expressions, host_order, load, verdict, verdict_data,
+    bits_of, compare, expression, expressions, host_order, load, verdict, verdict_data,
 };
+use super::super::uapi::*;
 use super::terms::{
-    INVALID, MARK, ORIGINAL, REPLY, UNTRACKED, accept, all_of, end, goes, goto, is_in_state, looked_up,
-    mapped, not_in, of_header, own, registers, rule, rule_if, tracked,
+    INVALID, UNTRACKED, accept, all_of, end, goes, goto, is_in_state, looked_up, mapped, not_in, of_header,
+    own, registers, rule, rule_if, tracked,
 };
 use super::{hosts, strays};
 use crate::wire::Attributes;
@@ -29,11 +30,6 @@ const OUR_LINKS: [&[u8]; 2] = [b"tt", b"tart"];
 pub(crate) const LOG_GROUP: u16 = 8472;
 /// Packets logged each second, and at once.
 const LOGGED: u32 = 100;
-
-/// Flags of sets (NFT_SET_INTERVAL, NFT_SET_MAP, NFT_SET_CONCAT).
-pub(super) const INTERVAL: u32 = 0x4;
-pub(super) const MAP: u32 = 0x8;
-pub(super) const CONCAT: u32 = 0x80;
 
 /// A set, or a map to verdicts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,10 +78,10 @@ impl Leads {
 
     fn verdict(&self) -> (i32, Option<&str>) {
         match self {
-            Leads::Accept => (1, None),
-            Leads::Return => (-5, None),
-            Leads::Jump(chain) => (-3, Some(chain)),
-            Leads::Goto(chain) => (-4, Some(chain)),
+            Leads::Accept => (NF_ACCEPT, None),
+            Leads::Return => (NFT_RETURN, None),
+            Leads::Jump(chain) => (NFT_JUMP, Some(chain)),
+            Leads::Goto(chain) => (NFT_GOTO, Some(chain)),
         }
     }
 
@@ -99,17 +95,17 @@ impl Leads {
     }
 }
 
-const IPV4: &[(u32, u32)] = &[(7, 4)];
-const IPV6: &[(u32, u32)] = &[(8, 16)];
-const IPV4_TWICE: &[(u32, u32)] = &[(7, 4), (7, 4)];
-const IPV6_TWICE: &[(u32, u32)] = &[(8, 16), (8, 16)];
-const A_MARK: &[(u32, u32)] = &[(19, 4)];
-pub(super) const A_LINK: &[(u32, u32)] = &[(41, 16)];
+const IPV4: &[(u32, u32)] = &[(TYPE_IPADDR, 4)];
+const IPV6: &[(u32, u32)] = &[(TYPE_IP6ADDR, 16)];
+const IPV4_TWICE: &[(u32, u32)] = &[(TYPE_IPADDR, 4), (TYPE_IPADDR, 4)];
+const IPV6_TWICE: &[(u32, u32)] = &[(TYPE_IP6ADDR, 16), (TYPE_IP6ADDR, 16)];
+const A_MARK: &[(u32, u32)] = &[(TYPE_MARK, 4)];
+pub(super) const A_LINK: &[(u32, u32)] = &[(TYPE_IFNAME, 16)];
 
 impl Set {
     /// The number of its key's type.
     pub(super) fn key_type(&self) -> u32 {
-        self.parts.iter().fold(0, |all, (part, _)| all << 6 | part)
+        self.parts.iter().fold(0, |all, (part, _)| all << TYPE_BITS | part)
     }
 
     /// The bytes of its key.
@@ -122,9 +118,7 @@ impl Set {
 
     /// The number of its values' type, if it is a map.
     pub(super) fn data_type(&self) -> Option<u32> {
-        /// NFT_DATA_VERDICT.
-        const VERDICT: u32 = 0xffff_ff00;
-        (self.flags & MAP != 0).then_some(VERDICT)
+        (self.flags & NFT_SET_MAP != 0).then_some(NFT_DATA_VERDICT)
     }
 
     /// What helps the kernel to choose how to keep it (NFTA_SET_DESC): how long each part of its key is, where that
@@ -132,13 +126,13 @@ impl Set {
     pub(super) fn description(&self) -> Option<Attributes> {
         const MOST_EPOCHS: u32 = 2;
         let part = |list: Attributes, (_, length): &(u32, u32)| {
-            list.nested(1, Attributes::default().number(1, *length))
+            list.nested(NFTA_LIST_ELEM, Attributes::default().number(NFTA_SET_FIELD_LEN, *length))
         };
-        if self.flags & CONCAT != 0 {
+        if self.flags & NFT_SET_CONCAT != 0 {
             let parts = self.parts.iter().fold(Attributes::default(), part);
-            return Some(Attributes::default().nested(2, parts));
+            return Some(Attributes::default().nested(NFTA_SET_DESC_CONCAT, parts));
         }
-        (self.name == NOW).then(|| Attributes::default().number(1, MOST_EPOCHS))
+        (self.name == NOW).then(|| Attributes::default().number(NFTA_SET_DESC_SIZE, MOST_EPOCHS))
     }
 
     /// What `nft` needs to list it (NFTA_SET_USERDATA).
@@ -245,8 +239,8 @@ pub(super) fn now() -> Set {
 pub(super) fn sets() -> Vec<Set> {
     let mut all = vec![now(), strays::stations()];
     for family in Family::ALL {
-        let maps =
-            Direction::ALL.map(|direction| Set::new(judged_map(direction, family), MAP, address(family)));
+        let maps = Direction::ALL
+            .map(|direction| Set::new(judged_map(direction, family), NFT_SET_MAP, address(family)));
         all.extend(maps);
         all.push(Set::new(here_set(family), 0, address(family)));
         all.push(Set::new(own_set(family), 0, address(family)));
@@ -264,7 +258,7 @@ pub(super) fn chains(epoch: Epoch, stages: &BTreeSet<Stage>) -> Vec<Chain> {
     let chain = |name: &str, rules| Chain { name: name.into(), rules };
     let asks_called = stages.contains(&Stage::BeforeDnat);
     let mut forward = vec![strays::entry(), known()];
-    forward.extend(asks_called.then(|| rule_if(goes(REPLY), goto(JUDGE_ONLY))));
+    forward.extend(asks_called.then(|| rule_if(goes(IP_CT_DIR_REPLY), goto(JUDGE_ONLY))));
     forward.push(rule([goto(JUDGE)]));
     let mut all = vec![
         chain(deny(Direction::Ingress), denies(Direction::Ingress)),
@@ -296,35 +290,47 @@ fn denies(direction: Direction) -> Vec<Rule> {
 
 /// Puts the packet into the log, as long as that has room.
 pub(super) fn logs(prefix: &str) -> [Attributes; 2] {
-    let rate = Attributes::default().bytes(1, &u64::from(LOGGED).to_be_bytes()).bytes(2, &1u64.to_be_bytes());
-    let limit = expression("limit", rate.number(3, LOGGED).number(4, 0).number(5, 0));
-    [limit, expression("log", Attributes::default().bytes(1, &LOG_GROUP.to_be_bytes()).text(2, prefix))]
+    let rate = Attributes::default()
+        .bytes(NFTA_LIMIT_RATE, &u64::from(LOGGED).to_be_bytes())
+        .bytes(NFTA_LIMIT_UNIT, &1u64.to_be_bytes());
+    let limit = expression(
+        "limit",
+        rate.number(NFTA_LIMIT_BURST, LOGGED)
+            .number(NFTA_LIMIT_TYPE, NFT_LIMIT_PKTS)
+            .number(NFTA_LIMIT_FLAGS, 0),
+    );
+    [
+        limit,
+        expression(
+            "log",
+            Attributes::default()
+                .bytes(NFTA_LOG_GROUP, &LOG_GROUP.to_be_bytes())
+                .text(NFTA_LOG_PREFIX, prefix),
+        ),
+    ]
 }
 
 fn counted_drop() -> Rule {
-    let zero = Attributes::default().bytes(1, &[0; 8]).bytes(2, &[0; 8]);
-    rule([expression("counter", zero), verdict(0, None)])
+    let zero = Attributes::default().bytes(NFTA_COUNTER_BYTES, &[0; 8]).bytes(NFTA_COUNTER_PACKETS, &[0; 8]);
+    rule([expression("counter", zero), verdict(NF_DROP, None)])
 }
 
 /// Messages of ICMPv6 without which nobody on a link finds anybody. Connection tracking never takes them for a part of any connection
 /// (net/netfilter/nf_conntrack_proto_icmpv6.c, `noct_valid_new`). Those that look for neighbors are valid with a hop limit of
 /// 255 only, which nothing has that was routed (RFC 4861, section 7.1); reports go to groups of the link.
 pub(super) fn among_neighbors() -> [Rule; 3] {
-    const GREATER_OR_EQUAL: u32 = 5;
-    const LESS_OR_EQUAL: u32 = 3;
     let is = |field, value: &'static [u8]| Statement::Is(field, Cow::Borrowed(value));
     let of_types = |first: &'static [u8], last: &'static [u8]| {
-        let icmpv6 = [is(Field::Nfproto, &[10]), is(Field::Protocol, &[58])];
-        let range =
-            [load(Field::IcmpType, 0), compare(GREATER_OR_EQUAL, first), compare(LESS_OR_EQUAL, last)];
+        let icmpv6 = [is(Field::Nfproto, &[NFPROTO_IPV6]), is(Field::Protocol, &[IPPROTO_ICMPV6])];
+        let range = [load(Field::IcmpType, 0), compare(NFT_CMP_GTE, first), compare(NFT_CMP_LTE, last)];
         [icmpv6.iter().flat_map(expressions).collect(), range.to_vec()].concat()
     };
-    let not_routed = || vec![of_header(7, 1), compare(EQUAL, &[255])];
-    let to_the_link = || vec![of_header(24, 2), compare(EQUAL, &[0xff, 0x02])];
+    let not_routed = || vec![of_header(7, 1), compare(NFT_CMP_EQ, &[255])];
+    let to_the_link = || vec![of_header(24, 2), compare(NFT_CMP_EQ, &[0xff, 0x02])];
     [
-        rule_if([of_types(&[133], &[136]), not_routed()].concat(), accept()),
-        rule_if([of_types(&[130], &[132]), to_the_link()].concat(), accept()),
-        rule_if([of_types(&[143], &[143]), to_the_link()].concat(), accept()),
+        rule_if([of_types(&[ND_ROUTER_SOLICIT], &[ND_NEIGHBOR_ADVERT]), not_routed()].concat(), accept()),
+        rule_if([of_types(&[ICMPV6_MGM_QUERY], &[ICMPV6_MGM_REDUCTION]), to_the_link()].concat(), accept()),
+        rule_if([of_types(&[ICMPV6_MLD2_REPORT], &[ICMPV6_MLD2_REPORT]), to_the_link()].concat(), accept()),
     ]
 }
 
@@ -332,8 +338,8 @@ pub(super) fn among_neighbors() -> [Rule; 3] {
 fn odd() -> Vec<Rule> {
     let mut rules = Vec::from(among_neighbors());
     let own = [
-        ([2], "own_ipv4", [Field::Ipv4Source, Field::Ipv4Destination]),
-        ([10], "own_ipv6", [Field::Ipv6Source, Field::Ipv6Destination]),
+        ([NFPROTO_IPV4], "own_ipv4", [Field::Ipv4Source, Field::Ipv4Destination]),
+        ([NFPROTO_IPV6], "own_ipv6", [Field::Ipv6Source, Field::Ipv6Destination]),
     ];
     for (family, set, fields) in own {
         for field in fields {
@@ -351,14 +357,14 @@ fn odd() -> Vec<Rule> {
 /// The one that is written with each epoch. It has no verdict and leads nowhere: for a rule that does, the kernel goes
 /// through all chains, and all elements of maps to verdicts, of the table (`nf_tables_newrule`, `nft_lookup_validate`).
 pub(super) fn judged(epoch: Epoch) -> Chain {
-    let set = Attributes::default().number(2, MARK).number(4, FIRST_REGISTER);
-    let mark = [tracked(MARK, None, 0), bits_of(!MARK_MASK, epoch.mark()), expression("ct", set)];
+    let set = Attributes::default().number(NFTA_CT_KEY, NFT_CT_MARK).number(NFTA_CT_SREG, NFT_REG32_00);
+    let mark = [tracked(NFT_CT_MARK, None, 0), bits_of(!MARK_MASK, epoch.mark()), expression("ct", set)];
     Chain { name: JUDGED.into(), rules: vec![rule(mark)] }
 }
 
 /// What was judged in the epoch of now goes on.
 pub(super) fn known() -> Rule {
-    rule([tracked(MARK, None, 0), bits_of(MARK_MASK, 0), looked_up(NOW), accept()])
+    rule([tracked(NFT_CT_MARK, None, 0), bits_of(MARK_MASK, 0), looked_up(NOW), accept()])
 }
 
 /// Nearly all that is for this node came by the uplink. One way leads on: the kernel looks through everything behind each
@@ -374,9 +380,10 @@ fn to_node() -> Vec<Rule> {
     let mut rules = vec![known(), strays::group_membership()];
     for family in Family::ALL {
         rules.push(strays::to_node(family));
-        let others = [end(ORIGINAL, family, 0), not_in(&to_node_set(family)), accept()];
+        let others = [end(IP_CT_DIR_ORIGINAL, family, 0), not_in(&to_node_set(family)), accept()];
         rules.push(rule(others));
-        rules.push(rule([end(ORIGINAL, family, 0), mapped(&judged_map(Direction::Egress, family))]));
+        rules
+            .push(rule([end(IP_CT_DIR_ORIGINAL, family, 0), mapped(&judged_map(Direction::Egress, family))]));
     }
     rules.push(rule([goto(JUDGED)]));
     rules
@@ -391,7 +398,10 @@ fn output() -> Vec<Rule> {
         ];
         rule(statements.iter().flat_map(expressions))
     };
-    let own = [(&[2][..], "here_ipv4", Field::Ipv4Source), (&[10][..], "here_ipv6", Field::Ipv6Source)];
+    let own = [
+        (&[NFPROTO_IPV4][..], "here_ipv4", Field::Ipv4Source),
+        (&[NFPROTO_IPV6][..], "here_ipv6", Field::Ipv6Source),
+    ];
     own.map(in_its_own).into_iter().chain([rule([goto(IN_NAME)])]).collect()
 }
 
@@ -399,7 +409,7 @@ fn output() -> Vec<Rule> {
 fn judge(allowed: &Attributes) -> Vec<Rule> {
     let mut rules = vec![rule_if(is_in_state(INVALID | UNTRACKED), goto(ODD))];
     for family in Family::ALL {
-        let ends = [end(ORIGINAL, family, 0), end(REPLY, family, registers(family))];
+        let ends = [end(IP_CT_DIR_ORIGINAL, family, 0), end(IP_CT_DIR_REPLY, family, registers(family))];
         rules.push(rule(ends.into_iter().chain([looked_up(&itself_set(family)), allowed.clone()])));
     }
     // Who opens a connection is judged first.

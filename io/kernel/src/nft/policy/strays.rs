@@ -12,11 +12,12 @@ use tartan_dataplane::{STRAY, TUNNEL_TAG};
 use tartan_model::{Family, Mac};
 
 use super::super::encode::load;
+use super::super::uapi::*;
 use super::peers::members_set;
 use super::shape::{Chain, DENY_ODD, ODD, Rule, Set, among_neighbors, deny, here_set, judged_map, own_set};
 use super::terms::{
-    INVALID, ORIGINAL, RELATED, REPLY, UNTRACKED, accept, all_of, back, end, goes, goto, in_header,
-    is_in_state, looked_up, mapped, not_in, rule, rule_if,
+    INVALID, RELATED, UNTRACKED, accept, all_of, back, end, goes, goto, in_header, is_in_state, looked_up,
+    mapped, not_in, rule, rule_if,
 };
 use crate::wire::Attributes;
 
@@ -27,11 +28,10 @@ pub(super) const BY_RECEIVER: usize = 2;
 
 const ENTRY: &str = "stray";
 const UNTRACKED_CHAIN: &str = "stray_untracked";
-/// `PACKET_HOST` (linux/if_packet.h).
-const UNICAST: Cow<'static, [u8]> = Cow::Borrowed(&[0]);
+const UNICAST: Cow<'static, [u8]> = Cow::Borrowed(&[PACKET_HOST]);
 
 pub(super) fn stations() -> Set {
-    Set::new(STATIONS.into(), 0, &[(9, 6)])
+    Set::new(STATIONS.into(), 0, &[(TYPE_ETHERADDR, 6)])
 }
 
 /// The first rule of the hook `forward`.
@@ -62,11 +62,12 @@ fn evaluate() -> Vec<Rule> {
         rule_if(is_in_state(UNTRACKED), goto(UNTRACKED_CHAIN)),
         // The client of such a packet's connection is not its sender.
         rule_if(is_in_state(INVALID | RELATED), goto(DENY_ODD)),
-        rule_if(goes(REPLY), goto(DENY_ODD)),
+        rule_if(goes(IP_CT_DIR_REPLY), goto(DENY_ODD)),
         rule_if(all_of(&[into_tunnel]), accept()),
         rule([tag(), not_in(&here_set(Family::Ipv4)), goto(DENY_ODD)]),
     ]);
-    let egress = |family| rule([end(ORIGINAL, family, 0), mapped(&judged_map(Direction::Egress, family))]);
+    let egress =
+        |family| rule([end(IP_CT_DIR_ORIGINAL, family, 0), mapped(&judged_map(Direction::Egress, family))]);
     rules.extend(Family::ALL.map(egress));
     rules.push(rule([tag(), mapped(&judged_map(Direction::Ingress, Family::Ipv4))]));
     rules
@@ -75,7 +76,7 @@ fn evaluate() -> Vec<Rule> {
 /// Accepts IGMP (RFC 3376). Its counterpart for IPv6 is part of [`among_neighbors`].
 pub(super) fn group_membership() -> Rule {
     let is = |field, value: &'static [u8]| Statement::Is(field, Cow::Borrowed(value));
-    rule_if(all_of(&[is(Field::Nfproto, &[2]), is(Field::Protocol, &[2])]), accept())
+    rule_if(all_of(&[is(Field::Nfproto, &[NFPROTO_IPV4]), is(Field::Protocol, &[IPPROTO_IGMP])]), accept())
 }
 
 /// The rules of an egress peer set for stray frames. The receiver is the peer, and it has an entry if it is allowed.
@@ -93,7 +94,7 @@ pub(super) fn skip_unicast() -> Rule {
 /// Evaluates a remote pod's broadcast or multicast packet that this node itself receives.
 pub(super) fn to_node(family: Family) -> Rule {
     let is_for_many = all_of(&[Statement::Not(Field::PacketType, UNICAST)]);
-    let client = || end(ORIGINAL, family, 0);
+    let client = || end(IP_CT_DIR_ORIGINAL, family, 0);
     let is_remote = vec![client(), not_in(&here_set(family))];
     rule([is_for_many, is_remote, vec![client(), mapped(&judged_map(Direction::Egress, family))]].concat())
 }
@@ -101,7 +102,8 @@ pub(super) fn to_node(family: Family) -> Rule {
 /// Evaluates a packet that a route leads through a local pod, as its next hop, by that pod's ingress policies.
 pub(super) fn through_pod(family: Family) -> Rule {
     let next_hop = || load(if family == Family::Ipv4 { Field::Ipv4NextHop } else { Field::Ipv6NextHop }, 0);
-    let is_for_other = [in_header(false, family), vec![not_in(&here_set(family))], goes(ORIGINAL)].concat();
+    let is_for_other =
+        [in_header(false, family), vec![not_in(&here_set(family))], goes(IP_CT_DIR_ORIGINAL)].concat();
     let by_pod = vec![next_hop(), looked_up(&here_set(family))];
     rule([is_for_other, by_pod, vec![next_hop(), mapped(&judged_map(Direction::Ingress, family))]].concat())
 }

@@ -6,53 +6,39 @@ use tartan_dataplane::nftables::{Field, Statement};
 use tartan_dataplane::policy::Direction;
 use tartan_model::Family;
 
-use super::super::encode::{
-    EQUAL, FIRST_REGISTER, NOT_EQUAL, bits_of, compare, expression, expressions, load, verdict,
-};
+use super::super::encode::{bits_of, compare, expression, expressions, load, verdict};
+use super::super::uapi::*;
 use super::shape::Rule;
 use crate::wire::Attributes;
 
-/// NFT_CT_STATE, NFT_CT_DIRECTION, NFT_CT_STATUS, NFT_CT_MARK.
-const STATE: u32 = 0;
-const WAY: u32 = 1;
-const STATUS: u32 = 2;
-pub(super) const MARK: u32 = 3;
-/// NFT_CT_PROTOCOL: of the connection, also where the packet is an ICMP error about it.
-pub(super) const PROTOCOL: u32 = 10;
-/// NFT_CT_PROTO_SRC, NFT_CT_PROTO_DST.
-pub(super) const FROM_PORT: u32 = 11;
-pub(super) const TO_PORT: u32 = 12;
-/// Directions of a connection (`IP_CT_DIR_ORIGINAL`, `IP_CT_DIR_REPLY`).
-pub(super) const ORIGINAL: u8 = 0;
-pub(super) const REPLY: u8 = 1;
 /// States of a packet's connection (`enum ip_conntrack_info`, `NF_CT_STATE_BIT`): a packet of none, one that is related to another connection,
 /// the first one, and one that is not tracked.
-pub(super) const INVALID: u32 = 1;
-pub(super) const RELATED: u32 = 1 << 2;
-pub(super) const NEW: u32 = 1 << 3;
-pub(super) const UNTRACKED: u32 = 1 << 6;
+pub(super) const INVALID: u32 = NF_CT_STATE_INVALID_BIT;
+pub(super) const RELATED: u32 = ct_state_bit(IP_CT_RELATED);
+pub(super) const NEW: u32 = ct_state_bit(IP_CT_NEW);
+pub(super) const UNTRACKED: u32 = NF_CT_STATE_UNTRACKED_BIT;
 
 /// In which direction's source the pod is.
 pub(super) const fn own(direction: Direction) -> u8 {
     match direction {
-        Direction::Ingress => REPLY,
-        Direction::Egress => ORIGINAL,
+        Direction::Ingress => IP_CT_DIR_REPLY,
+        Direction::Egress => IP_CT_DIR_ORIGINAL,
     }
 }
 
 /// In which the other end is.
 pub(super) const fn other(direction: Direction) -> u8 {
     match direction {
-        Direction::Ingress => ORIGINAL,
-        Direction::Egress => REPLY,
+        Direction::Ingress => IP_CT_DIR_ORIGINAL,
+        Direction::Egress => IP_CT_DIR_REPLY,
     }
 }
 
 /// The source of a direction of the connection (NFT_CT_SRC_IP, NFT_CT_SRC_IP6), to a register.
 pub(super) fn end(direction: u8, family: Family, register: u32) -> Attributes {
     let key = match family {
-        Family::Ipv4 => 19,
-        Family::Ipv6 => 21,
+        Family::Ipv4 => NFT_CT_SRC_IP,
+        Family::Ipv6 => NFT_CT_SRC_IP6,
     };
     tracked(key, Some(direction), register)
 }
@@ -60,10 +46,10 @@ pub(super) fn end(direction: u8, family: Family, register: u32) -> Attributes {
 /// The address that was called, before any translation (NFT_CT_DST_IP, NFT_CT_DST_IP6), to the first register.
 pub(super) fn called(family: Family) -> Attributes {
     let key = match family {
-        Family::Ipv4 => 20,
-        Family::Ipv6 => 22,
+        Family::Ipv4 => NFT_CT_DST_IP,
+        Family::Ipv6 => NFT_CT_DST_IP6,
     };
-    tracked(key, Some(ORIGINAL), 0)
+    tracked(key, Some(IP_CT_DIR_ORIGINAL), 0)
 }
 
 /// The address of the other end, to the first register: that in the packet's header, or that of the connection.
@@ -85,8 +71,8 @@ pub(super) fn own_end(by_packet: bool, direction: Direction, family: Family) -> 
 /// Source or destination of packets of a family, to the first register.
 pub(super) fn in_header(is_source: bool, family: Family) -> Vec<Attributes> {
     let (number, source, destination): (&'static [u8], _, _) = match family {
-        Family::Ipv4 => (&[2], Field::Ipv4Source, Field::Ipv4Destination),
-        Family::Ipv6 => (&[10], Field::Ipv6Source, Field::Ipv6Destination),
+        Family::Ipv4 => (&[NFPROTO_IPV4], Field::Ipv4Source, Field::Ipv4Destination),
+        Family::Ipv6 => (&[NFPROTO_IPV6], Field::Ipv6Source, Field::Ipv6Destination),
     };
     let address = load(if is_source { source } else { destination }, 0);
     let is_of_family = Statement::Is(Field::Nfproto, Cow::Borrowed(number));
@@ -103,37 +89,40 @@ pub(super) const fn registers(family: Family) -> u32 {
 
 /// What is known of the connection, to a register.
 pub(super) fn tracked(key: u32, direction: Option<u8>, register: u32) -> Attributes {
-    let data = Attributes::default().number(1, FIRST_REGISTER + register).number(2, key);
-    expression("ct", direction.into_iter().fold(data, |data, direction| data.bytes(3, &[direction])))
+    let data = Attributes::default().number(NFTA_CT_DREG, NFT_REG32_00 + register).number(NFTA_CT_KEY, key);
+    expression(
+        "ct",
+        direction.into_iter().fold(data, |data, direction| data.bytes(NFTA_CT_DIRECTION, &[direction])),
+    )
 }
 
 /// Whether the packet is in one of these states.
 pub(super) fn is_in_state(states: u32) -> Vec<Attributes> {
-    vec![tracked(STATE, None, 0), bits_of(states, 0), compare(NOT_EQUAL, &[0; 4])]
+    vec![tracked(NFT_CT_STATE, None, 0), bits_of(states, 0), compare(NFT_CMP_NEQ, &[0; 4])]
 }
 
 /// Whether the packet goes in this direction of its connection.
 pub(super) fn goes(direction: u8) -> Vec<Attributes> {
-    vec![tracked(WAY, None, 0), compare(EQUAL, &[direction])]
+    vec![tracked(NFT_CT_DIRECTION, None, 0), compare(NFT_CMP_EQ, &[direction])]
 }
 
 /// Whether somebody translates where the connection was sent to.
 pub(super) fn is_translated() -> Vec<Attributes> {
-    /// IPS_DST_NAT.
-    const DESTINATION: u32 = 1 << 5;
-    vec![tracked(STATUS, None, 0), bits_of(DESTINATION, 0), compare(NOT_EQUAL, &[0; 4])]
+    vec![tracked(NFT_CT_STATUS, None, 0), bits_of(IPS_DST_NAT, 0), compare(NFT_CMP_NEQ, &[0; 4])]
 }
 
 /// Whether the node itself made the packet: it came in by no link (NFT_META_IIF). The hook `postrouting` knows since Linux 5.7
 /// by which link others came.
 pub(super) fn is_of_node() -> Vec<Attributes> {
-    vec![load(Field::Iif, 0), compare(EQUAL, &[0; 4])]
+    vec![load(Field::Iif, 0), compare(NFT_CMP_EQ, &[0; 4])]
 }
 
 /// Bytes of the IP header, to the first register.
 pub(super) fn of_header(offset: u32, length: u32) -> Attributes {
-    let of = Attributes::default().number(1, FIRST_REGISTER).number(2, 1);
-    expression("payload", of.number(3, offset).number(4, length))
+    let of = Attributes::default()
+        .number(NFTA_PAYLOAD_DREG, NFT_REG32_00)
+        .number(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER);
+    expression("payload", of.number(NFTA_PAYLOAD_OFFSET, offset).number(NFTA_PAYLOAD_LEN, length))
 }
 
 /// Whether the registers from the first on are in a set.
@@ -143,39 +132,42 @@ pub(super) fn looked_up(set: &str) -> Attributes {
 
 /// Whether they are not.
 pub(super) fn not_in(set: &str) -> Attributes {
-    const INVERT: u32 = 1;
-    lookup(set, INVERT)
+    lookup(set, NFT_LOOKUP_F_INV)
 }
 
 fn lookup(set: &str, flags: u32) -> Attributes {
-    let data = Attributes::default().text(1, set).number(2, FIRST_REGISTER);
-    expression("lookup", data.number(5, flags))
+    let data = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
+    expression("lookup", data.number(NFTA_LOOKUP_FLAGS, flags))
 }
 
 /// The verdict that the registers from the first on lead to.
 pub(super) fn mapped(map: &str) -> Attributes {
-    let data = Attributes::default().text(1, map).number(2, FIRST_REGISTER).number(3, 0).number(5, 0);
+    let data = Attributes::default()
+        .text(NFTA_LOOKUP_SET, map)
+        .number(NFTA_LOOKUP_SREG, NFT_REG32_00)
+        .number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT)
+        .number(NFTA_LOOKUP_FLAGS, 0);
     expression("lookup", data)
 }
 
 /// The packet goes on.
 pub(super) fn accept() -> Attributes {
-    verdict(1, None)
+    verdict(NF_ACCEPT, None)
 }
 
 /// The packet goes back to where it was jumped from.
 pub(super) fn back() -> Attributes {
-    verdict(-5, None)
+    verdict(NFT_RETURN, None)
 }
 
 /// The packet goes through another chain, and on if that lets it.
 pub(super) fn jump(chain: &str) -> Attributes {
-    verdict(-3, Some(chain))
+    verdict(NFT_JUMP, Some(chain))
 }
 
 /// The packet goes on in another chain for good.
 pub(super) fn goto(chain: &str) -> Attributes {
-    verdict(-4, Some(chain))
+    verdict(NFT_GOTO, Some(chain))
 }
 
 pub(super) fn rule(expressions: impl IntoIterator<Item = Attributes>) -> Rule {

@@ -1,4 +1,5 @@
-//! What policies refused or log: the kernel's packet log (nfnetlink_log), where the table of policies puts it.
+//! Receives the packets that network policies deny or log. The policy table sends them to the kernel's packet log
+//! (nfnetlink_log), and this module reads that log.
 
 mod parse;
 
@@ -18,18 +19,22 @@ use crate::{KernelError, Refused, netns};
 
 const PACKET: u16 = message_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_PACKET);
 const CONFIG: u16 = message_type(NFNL_SUBSYS_ULOG, NFULNL_MSG_CONFIG);
-/// Bytes of each packet: an IPv6 header with some extensions, and what tells the ports.
-const COPIED: u32 = 128;
-/// How long the kernel gathers, in hundredths of a second, and how many packets at most.
-const GATHERED_FOR: u32 = 5;
-const TOGETHER: u32 = 16;
-/// Room for what nobody has taken yet: more than the kernel logs at once. It doubles it, for what it needs itself.
-const QUEUE: usize = 128 << 10;
-/// Datagrams that are taken in one go.
-const AT_ONCE: usize = 64;
+/// Number of bytes copied from each packet: enough for an IPv6 header, some extension headers and the ports.
+const COPY_LENGTH: u32 = 128;
+/// The kernel batches logged packets for at most this long, in hundredths of a second.
+const FLUSH_TIMEOUT: u32 = 5;
+/// Maximum number of packets in one batch.
+const MAX_BATCH_PACKETS: u32 = 16;
+/// Size of the receive buffer, which holds more than one burst of logged packets. The kernel doubles the value to allow
+/// for its own overhead.
+const RECEIVE_BUFFER_SIZE: usize = 128 << 10;
+/// Maximum number of datagrams that one call of [`DenialLog::drain`] reads.
+const MAX_DATAGRAMS_PER_DRAIN: usize = 64;
 
-/// What policies refused or log in one network namespace, as the kernel logs it: of refused packets not more than 100 a second in
-/// each direction, after the first 100, and of others as many for each place that rules log. Never waits.
+/// A non-blocking reader of the packets that policies deny or log in one network namespace.
+///
+/// The kernel rate-limits the log to 100 packets per second, after a burst of 100. For denied packets the limit applies
+/// per direction; for packets that are only logged, it applies per logging rule.
 #[derive(Debug)]
 pub struct DenialLog {
     socket: Socket,
@@ -38,58 +43,58 @@ pub struct DenialLog {
 }
 
 impl DenialLog {
-    /// Listens in the calling thread's network namespace. Only one can listen there at a time.
+    /// Opens the log in the calling thread's network namespace. A namespace can have only one reader at a time.
     ///
     /// # Errors
-    /// When the kernel has no packet log, when somebody else listens, or without CAP_NET_ADMIN.
+    /// Fails if the kernel lacks nfnetlink_log, if the log already has a reader, or without `CAP_NET_ADMIN`.
     pub fn open() -> Result<DenialLog, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
-        setsockopt(&socket, sockopt::RcvBufForce, &QUEUE).map_err(failed)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
         let mut log = DenialLog { socket, buffer: Vec::with_capacity(DATAGRAM), lost: 0 };
         log.bind_group()?;
         Ok(log)
     }
 
-    /// Listens in another network namespace, for use by any thread.
+    /// Opens the log in another network namespace. Any thread can use the result.
     ///
     /// # Errors
-    /// As [`DenialLog::open`], and when the namespace cannot be entered.
+    /// Fails like [`DenialLog::open`], or if the namespace cannot be entered.
     pub fn open_in(netns: BorrowedFd<'_>) -> Result<DenialLog, KernelError> {
         netns::run_in(netns, DenialLog::open)?
     }
 
-    /// Hands over what came since the last call. What is more than a few hundred packets stays for the next: the
-    /// descriptor goes on to tell of it.
-    pub fn drain(&mut self, mut take: impl FnMut(Denial)) {
-        for _ in 0..AT_ONCE {
+    /// Calls `handle` for each packet logged since the last call. Reads at most a few hundred packets; if more are
+    /// waiting, the file descriptor stays readable.
+    pub fn drain(&mut self, mut handle: impl FnMut(Denial)) {
+        for _ in 0..MAX_DATAGRAMS_PER_DRAIN {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
                 Ok(()) => Messages(&self.buffer)
                     .filter(|message| message.kind == PACKET)
                     .filter_map(|message| parse::denial(message.payload))
-                    .for_each(&mut take),
+                    .for_each(&mut handle),
                 Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return,
-                // The kernel says once that it had no room, and goes on.
+                // The kernel reports a buffer overrun once, and then continues to deliver packets.
                 Err(_) => self.lost = self.lost.saturating_add(1),
             }
         }
     }
 
-    /// How often the kernel had no room for what it logged.
+    /// Returns how many times the receive buffer overflowed, so that logged packets were lost.
     pub fn lost(&self) -> u64 {
         self.lost
     }
 
-    /// Binds the socket to the group, and says what is wanted of each packet.
+    /// Binds the socket to Tartan's log group, and configures the copy length and batching.
     fn bind_group(&mut self) -> Result<(), KernelError> {
-        let mut mode = COPIED.to_be_bytes().to_vec();
+        let mut mode = COPY_LENGTH.to_be_bytes().to_vec();
         mode.extend([NFULNL_COPY_PACKET, 0]);
         let attributes = Attributes::default()
             .bytes(NFULA_CFG_CMD, &[NFULNL_CFG_CMD_BIND])
             .bytes(NFULA_CFG_MODE, &mode)
-            .number(NFULA_CFG_TIMEOUT, GATHERED_FOR)
-            .number(NFULA_CFG_QTHRESH, TOGETHER);
+            .number(NFULA_CFG_TIMEOUT, FLUSH_TIMEOUT)
+            .number(NFULA_CFG_QTHRESH, MAX_BATCH_PACKETS);
         let mut bytes = Vec::new();
         wire::message(
             &mut bytes,
@@ -103,7 +108,7 @@ impl DenialLog {
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
-            // Packets may come before the answer.
+            // Logged packets may arrive before the acknowledgement.
             if let Some(answer) = Messages(&self.buffer).find(|message| message.kind == NLMSG_ERROR) {
                 return outcome(&answer).map_err(refused);
             }

@@ -1,4 +1,8 @@
-//! nftables in-process (netlink, NETLINK_NETFILTER): transactions, dumps and notices. `nft` is never started.
+//! An nftables client that speaks netlink (`NETLINK_NETFILTER`) directly and never runs the `nft` program.
+//!
+//! Tartan has two groups of tables. `ruleset` maintains the `tartan` tables (anti-spoofing, NAT, host ports), and
+//! `policy` maintains the `tartan-policy` table (network policy). The other modules encode messages, receive
+//! notifications, and read the rules of other programs.
 
 pub(crate) mod docker;
 mod elements;

@@ -1,4 +1,5 @@
-//! A message of the packet log, as what was refused. The packet may be anything that a pod or a stranger sends.
+//! Parses nfnetlink_log messages into [`Denial`]s. The logged packet is untrusted: any pod or remote host can have sent
+//! it.
 
 use etherparse::LaxIpSlice;
 use tartan_dataplane::Denial;
@@ -8,9 +9,10 @@ use crate::nft::uapi::*;
 use crate::nft::{LOG_GROUP, log_prefix};
 use crate::wire::{self, find};
 
-/// What is behind the netlink header of a message, if it is about a packet that was refused and whose ends can be read.
+/// Parses the payload of a netlink message. Returns `None` unless Tartan's policy table logged the packet and its
+/// addresses and ports can be read.
 pub(super) fn denial(payload: &[u8]) -> Option<Denial> {
-    // Family, version and group (struct nfgenmsg).
+    // `struct nfgenmsg`: address family, version and log group.
     let (head, body) = payload.split_first_chunk::<4>()?;
     let [_, _, group @ ..] = *head;
     if u16::from_be_bytes(group) != LOG_GROUP {
@@ -25,14 +27,14 @@ pub(super) fn denial(payload: &[u8]) -> Option<Denial> {
 
 fn packet(direction: Direction, is_logged: bool, bytes: &[u8]) -> Option<Denial> {
     let (ip, stopped) = LaxIpSlice::from_slice(bytes).ok()?;
-    // A header that is cut hides the protocol behind it.
+    // If an extension header is truncated, the transport protocol is unknown.
     if stopped.is_some() {
         return None;
     }
     let payload = ip.payload();
     let protocol = payload.ip_number.0;
     let (source_port, destination_port, icmp_type) = match protocol {
-        // The first bytes of a later fragment are no header.
+        // Only the first fragment starts with the transport header, so no ports are reported for fragments.
         _ if payload.fragmented => (None, None, None),
         IPPROTO_TCP | IPPROTO_UDP | IPPROTO_SCTP => {
             let ([a, b, c, d], _) = payload.payload.split_first_chunk::<4>()?;
@@ -58,7 +60,7 @@ fn length(ip: &LaxIpSlice<'_>) -> u32 {
     const IPV6_HEADER: u32 = 40;
     match ip {
         LaxIpSlice::Ipv4(ip) => ip.header().total_len().into(),
-        // 0 stands for a jumbogram (RFC 2675).
+        // A payload length of 0 marks a jumbogram (RFC 2675).
         LaxIpSlice::Ipv6(ip) => match ip.header().payload_length() {
             0 => 0,
             length => IPV6_HEADER + u32::from(length),

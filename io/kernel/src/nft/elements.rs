@@ -1,4 +1,4 @@
-//! Elements of our sets, and what packets were counted in them.
+//! Encodes and decodes the set elements of the `tartan` tables, including the counters of dropped packets.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -11,33 +11,34 @@ use super::socket::Batch;
 use super::uapi::*;
 use crate::wire::{self, Attributes, address, octets};
 
-/// How many elements go into one message: its list must fit an attribute of 64 KiB.
-const IN_A_MESSAGE: usize = 500;
+/// Maximum number of elements per message. The element list must fit in one netlink attribute (64 KiB).
+const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
 
-/// Puts elements in or takes them out, those of one set that follow each other in one message.
-pub(super) fn write(batch: &mut Batch, put: bool, elements: &[&Element]) {
+/// Appends messages that add (if `add` is true) or delete elements. Consecutive elements of the same set share a
+/// message.
+pub(super) fn write(batch: &mut Batch, add: bool, elements: &[&Element]) {
     for run in elements.chunk_by(|a, b| (a.table, a.value.set()) == (b.table, b.value.set())) {
-        for some in run.chunks(IN_A_MESSAGE) {
-            write_some(batch, put, some);
+        for chunk in run.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+            write_message(batch, add, chunk);
         }
     }
 }
 
-/// The same for elements of one set; gives the position of the message.
-pub(super) fn write_some(batch: &mut Batch, put: bool, elements: &[&Element]) -> Option<usize> {
+/// Appends one message that adds or deletes elements of a single set, and returns its position in the batch.
+pub(super) fn write_message(batch: &mut Batch, add: bool, elements: &[&Element]) -> Option<usize> {
     let first = elements.first()?;
-    let list = elements
-        .iter()
-        .fold(Attributes::default(), |list, element| list.nested(NFTA_LIST_ELEM, keys(&element.value)));
+    let list = elements.iter().fold(Attributes::default(), |list, element| {
+        list.nested(NFTA_LIST_ELEM, encode_element(&element.value))
+    });
     let attributes = Attributes::default()
         .text(NFTA_SET_ELEM_LIST_TABLE, TABLE)
         .text(NFTA_SET_ELEM_LIST_SET, first.value.set());
-    let (kind, flags) = if put { (NFT_MSG_NEWSETELEM, NLM_F_CREATE) } else { (NFT_MSG_DELSETELEM, 0) };
+    let (kind, flags) = if add { (NFT_MSG_NEWSETELEM, NLM_F_CREATE) } else { (NFT_MSG_DELSETELEM, 0) };
     Some(batch.push(kind, first.table, flags, attributes.nested(NFTA_SET_ELEM_LIST_ELEMENTS, list)))
 }
 
-/// The key of an element, where a range ends, and the value of a map.
-fn keys(member: &ElementValue) -> Attributes {
+/// Encodes an element: its key, plus the end key for a range or the value for a map.
+fn encode_element(member: &ElementValue) -> Attributes {
     let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
     let key = |bytes: &[u8]| Attributes::default().nested(NFTA_SET_ELEM_KEY, value(bytes));
     let ranges = |from: &Cidr, to: &Cidr| {
@@ -51,23 +52,23 @@ fn keys(member: &ElementValue) -> Attributes {
         | ElementValue::CrossNetwork(from, to) => ranges(from, to),
         ElementValue::EncryptedRange(range) => ranges(range, range),
         ElementValue::Receiver(_, _, tag) => {
-            key(&encode(member)).nested(NFTA_SET_ELEM_DATA, value(&tag.octets()))
+            key(&encode_key(member)).nested(NFTA_SET_ELEM_DATA, value(&tag.octets()))
         }
-        ElementValue::HostPort { to, .. } => key(&encode(member))
+        ElementValue::HostPort { to, .. } => key(&encode_key(member))
             .nested(NFTA_SET_ELEM_DATA, value(&[octets(to.ip()), padded_port(to.port())].concat())),
-        _ => key(&encode(member)),
+        _ => key(&encode_key(member)),
     }
 }
 
-/// The elements in a message, and the set's name.
-pub(super) fn listed(body: &[u8]) -> Option<(&str, impl Iterator<Item = &[u8]>)> {
+/// Returns the set name and the encoded elements of a message.
+pub(super) fn parse_list(body: &[u8]) -> Option<(&str, impl Iterator<Item = &[u8]>)> {
     let set = wire::text(wire::find(body, NFTA_SET_ELEM_LIST_SET)?)?;
     let list = wire::find(body, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
     Some((set, wire::attributes(list).map(|(_, element)| element)))
 }
 
-/// What an element of a set of ours says.
-pub(super) fn member(set: &str, element: &[u8]) -> Option<ElementValue> {
+/// Decodes an element of one of Tartan's sets. The set's name determines the format.
+pub(super) fn decode_value(set: &str, element: &[u8]) -> Option<ElementValue> {
     let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
     let link = || if_name(key.get(..16)?);
     let mac = || Some(Mac::from_bytes(*key.get(16..)?.first_chunk()?));
@@ -98,7 +99,7 @@ pub(super) fn member(set: &str, element: &[u8]) -> Option<ElementValue> {
     })
 }
 
-/// A port of the node, whose key begins with an address of this length.
+/// Decodes a host port mapping. Its key starts with a host address of `length` bytes, where 0 means any address.
 fn host_port(element: &[u8], length: usize) -> Option<ElementValue> {
     let value = |kind| wire::find(wire::find(element, kind)?, NFTA_DATA_VALUE);
     let (of, key) = value(NFTA_SET_ELEM_KEY)?.split_at_checked(length)?;
@@ -111,7 +112,7 @@ fn host_port(element: &[u8], length: usize) -> Option<ElementValue> {
     })
 }
 
-/// A pair of ranges, from its first and last key.
+/// Decodes a pair of address ranges from an element's start key and end key.
 fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
     let range = |half: fn(&[u8]) -> Option<&[u8]>| {
         let (first, last) = (address(half(first)?)?, address(half(last)?)?);
@@ -128,15 +129,15 @@ fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
     })
 }
 
-/// An interface, with the packets and bytes counted for it.
-pub(super) fn counted(element: &[u8]) -> Option<(IfName, u64, u64)> {
+/// Decodes an element of a counter set into the interface name, the packet count and the byte count.
+pub(super) fn decode_counter(element: &[u8]) -> Option<(IfName, u64, u64)> {
     let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
     let counter = wire::find(wire::find(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
     let number = |kind| wire::find(counter, kind).and_then(wire::long);
     Some((if_name(key)?, number(NFTA_COUNTER_PACKETS)?, number(NFTA_COUNTER_BYTES)?))
 }
 
-fn encode(member: &ElementValue) -> Vec<u8> {
+fn encode_key(member: &ElementValue) -> Vec<u8> {
     match member {
         ElementValue::Mac(link, mac) => [padded(link.as_str(), 16), padded_mac(*mac)].concat(),
         ElementValue::Source(link, mac, address) => {
@@ -158,7 +159,7 @@ fn encode(member: &ElementValue) -> Vec<u8> {
         ElementValue::Port(link) => [padded(link.as_str(), 16), padded(link.as_str(), 16)].concat(),
         ElementValue::Receiver(link, ..) => padded(link.as_str(), 16),
         ElementValue::EncryptedRange(range) => octets(range.first()).repeat(2),
-        // A pair of ranges has two keys: see `keys`.
+        // This is only the start key. `encode_element` adds the end key of a range.
         ElementValue::Masquerade(from, to)
         | ElementValue::NoMasquerade(from, to)
         | ElementValue::CrossNetwork(from, to) => [octets(from.first()), octets(to.first())].concat(),
@@ -201,19 +202,19 @@ fn vni(bytes: &[u8]) -> Option<Vni> {
     Vni::try_from(u32::from_be_bytes([0, a, b, c])).ok()
 }
 
-/// The table of elements of a set, to be dumped.
-pub(super) fn of_set(set: &str) -> Attributes {
+/// Returns the attributes of a request to dump a set's elements.
+pub(super) fn dump_request(set: &str) -> Attributes {
     Attributes::default().text(NFTA_SET_ELEM_LIST_TABLE, TABLE).text(NFTA_SET_ELEM_LIST_SET, set)
 }
 
-/// Whether a message is about a table of ours.
+/// Returns true if a message refers to a `tartan` table. The table name is attribute 1 for every type of object.
 pub(super) fn is_ours(body: &[u8]) -> bool {
     wire::find(body, NFTA_TABLE_NAME).and_then(wire::text) == Some(TABLE)
 }
 
-/// The element of a table.
+/// Decodes an element of the given table and set.
 pub(super) fn element(table: TableFamily, set: &str, bytes: &[u8]) -> Option<Element> {
-    Some(Element { table, value: member(set, bytes)? })
+    Some(Element { table, value: decode_value(set, bytes)? })
 }
 
 #[cfg(test)]
@@ -221,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn elements_round_trip() {
         let mac = Mac::from_bytes([2, 1, 2, 3, 4, 5]);
         let source = |address: &str| {
             ElementValue::Source("tt0123456789ab".parse().unwrap(), mac, address.parse().unwrap())
@@ -259,12 +260,12 @@ mod tests {
             ElementValue::Receiver("tt0123456789ab".parse().unwrap(), Family::Ipv6, [232, 1, 2, 3].into()),
         ];
         for member in members {
-            let element = keys(&member);
-            assert_eq!(super::member(member.set(), element.as_bytes()), Some(member.clone()), "{member:?}");
-            // Whatever is cut off, nothing is made up.
+            let element = encode_element(&member);
+            assert_eq!(decode_value(member.set(), element.as_bytes()), Some(member.clone()), "{member:?}");
+            // A truncated element must decode to the original value or not at all.
             for end in 0..element.as_bytes().len() {
                 let part = element.as_bytes().get(..end).unwrap();
-                assert!(super::member(member.set(), part).is_none_or(|found| found == member));
+                assert!(decode_value(member.set(), part).is_none_or(|found| found == member));
             }
         }
     }

@@ -1,4 +1,7 @@
-//! From tables, sets, chains and rules to the kernel's messages.
+//! Encodes the tables, sets, chains and rules of [`tartan_dataplane::nftables`] as netlink messages.
+//!
+//! A rule is a list of expressions that pass values through registers: one expression loads a packet field, and the
+//! next compares it or looks it up in a set. "The first register" means `NFT_REG32_00`.
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use tartan_dataplane::nftables::{
@@ -10,37 +13,37 @@ use super::socket::Batch;
 use super::uapi::*;
 use crate::wire::Attributes;
 
-/// How long an element that packets put in is kept after the last of them, in milliseconds: a day.
-const REMEMBER: u64 = 24 * 60 * 60 * 1000;
-/// How many elements packets may put into a set. The kernel makes room for all of them when the set is made, and looks through all of
-/// that room whenever it is read.
-const MOST_COUNTED: u32 = 8_191;
+/// How long an element of a counter set is kept after the last packet that matched it: one day.
+const COUNTER_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
+/// Maximum number of elements that packets can add to a counter set. The kernel allocates space for all of them when it
+/// creates the set, and scans that whole space on every dump.
+const MAX_COUNTERS: u32 = 8_191;
 
 impl Batch {
-    /// Makes a table, or changes its flags.
+    /// Creates a table, or changes the flags of an existing one.
     pub fn add_table(&mut self, family: TableFamily, name: &str, flags: u32) -> usize {
         let attributes = Attributes::default().text(NFTA_TABLE_NAME, name).number(NFTA_TABLE_FLAGS, flags);
         self.push(NFT_MSG_NEWTABLE, family, NLM_F_CREATE, attributes)
     }
 
-    /// Takes a table away with all that is in it. It must be there.
+    /// Deletes a table and everything in it. The table must exist.
     pub fn delete_table(&mut self, family: TableFamily, name: &str) -> usize {
         self.push(NFT_MSG_DELTABLE, family, 0, Attributes::default().text(NFTA_TABLE_NAME, name))
     }
 
-    /// Takes all rules out of a table.
+    /// Deletes all rules in a table.
     pub fn clear_table(&mut self, table: &Table) {
         self.push(NFT_MSG_DELRULE, table.family, 0, Attributes::default().text(NFTA_RULE_TABLE, &table.name));
     }
 
-    /// Takes a chain away that nothing jumps to. It must be there.
+    /// Deletes a chain. The chain must exist, and no rule may jump to it.
     pub fn delete_chain(&mut self, table: &Table, chain: &str) {
         let attributes =
             Attributes::default().text(NFTA_CHAIN_TABLE, &table.name).text(NFTA_CHAIN_NAME, chain);
         self.push(NFT_MSG_DELCHAIN, table.family, 0, attributes);
     }
 
-    /// Makes what is in a table. Rules that are there go.
+    /// Creates a table's sets, chains and rules, replacing any existing rules.
     pub fn fill_table(&mut self, table: &Table) {
         self.clear_table(table);
         for set in &table.sets {
@@ -56,9 +59,9 @@ impl Batch {
     }
 }
 
-/// What `nft` writes beside a set of `typeof udp dport . @th,96,24` (NFTA_SET_USERDATA), without which it cannot list
-/// the three bytes of a VNI.
-const PORT_AND_VNI: [u8; 78] = *b"\x00\x04\x00\x00\x00\x00\x03\x46\x00\x04\x0d\x00\x00\x00\x01\x3e\x00\x14\x00\x04\
+/// The `NFTA_SET_USERDATA` that `nft` writes for a set of `typeof udp dport . @th,96,24`. Without it, `nft` cannot list
+/// the 3-byte VNI field.
+const PORT_AND_VNI_USERDATA: [u8; 78] = *b"\x00\x04\x00\x00\x00\x00\x03\x46\x00\x04\x0d\x00\x00\x00\x01\x3e\x00\x14\x00\x04\
 \x07\x00\x00\x00\x01\x0c\x00\x04\x06\x00\x00\x00\x01\x04\x02\x00\x00\x00\x01\x26\x00\x04\x07\x00\x00\x00\x01\x1e\x00\x04\
 \x00\x00\x00\x00\x01\x04\x00\x00\x00\x00\x02\x04\x03\x00\x00\x00\x03\x04\x60\x00\x00\x00\x04\x04\x18\x00\x00\x00";
 
@@ -76,24 +79,26 @@ fn encode_set(table: &str, set: &Set) -> Attributes {
         .number(NFTA_SET_FLAGS, flags)
         .number(NFTA_SET_KEY_TYPE, kind)
         .number(NFTA_SET_KEY_LEN, length)
-        // The kernel wants a number that is the set's only one in the batch.
+        // The kernel requires an ID. Rules refer to sets by name, so every set can use the same one.
         .number(NFTA_SET_ID, 1);
     if set.key == [KeyType::Port, KeyType::Vni] {
-        return attributes.bytes(NFTA_SET_USERDATA, &PORT_AND_VNI);
+        return attributes.bytes(NFTA_SET_USERDATA, &PORT_AND_VNI_USERDATA);
     }
     match set.holds {
         Holds::Keys => attributes,
-        Holds::Ranges => attributes
-            .nested(NFTA_SET_DESC, Attributes::default().nested(NFTA_SET_DESC_CONCAT, parts(&set.key))),
+        Holds::Ranges => attributes.nested(
+            NFTA_SET_DESC,
+            Attributes::default().nested(NFTA_SET_DESC_CONCAT, field_lengths(&set.key)),
+        ),
         Holds::Counters => {
-            let size = Attributes::default().number(NFTA_SET_DESC_SIZE, MOST_COUNTED);
-            attributes.nested(NFTA_SET_DESC, size).bytes(NFTA_SET_TIMEOUT, &REMEMBER.to_be_bytes())
+            let size = Attributes::default().number(NFTA_SET_DESC_SIZE, MAX_COUNTERS);
+            attributes.nested(NFTA_SET_DESC, size).bytes(NFTA_SET_TIMEOUT, &COUNTER_TIMEOUT_MS.to_be_bytes())
         }
         Holds::Values(value) => {
             let (kind, length) = type_of(value);
             let attributes = attributes.number(NFTA_SET_DATA_TYPE, kind).number(NFTA_SET_DATA_LEN, length);
             if set.key == [KeyType::IfName] {
-                attributes.bytes(NFTA_SET_USERDATA, &host_order())
+                attributes.bytes(NFTA_SET_USERDATA, &host_order_userdata())
             } else {
                 attributes
             }
@@ -101,14 +106,14 @@ fn encode_set(table: &str, set: &Set) -> Attributes {
     }
 }
 
-/// Tells `nft` that the bytes of a set's keys are in the machine's own order, as those of marks and names are (libnftnl,
-/// NFTNL_UDATA_SET_KEYBYTEORDER; libnftables, BYTEORDER_HOST_ENDIAN).
-pub(super) fn host_order() -> [u8; 6] {
+/// Returns set user data that tells `nft` that the keys are in host byte order, as marks and interface names are.
+pub(super) fn host_order_userdata() -> [u8; 6] {
     let [a, b, c, d] = BYTEORDER_HOST_ENDIAN.to_ne_bytes();
     [NFTNL_UDATA_SET_KEYBYTEORDER, 4, a, b, c, d]
 }
 
-/// The type of a key or value, as `nft` numbers it, and its bytes. Each of several parts fills whole registers.
+/// Returns the `nft` data type and the length in bytes of a key or value. In a concatenation, each field is padded to
+/// whole 4-byte registers.
 fn type_of(parts: &[KeyType]) -> (u32, u32) {
     let kind = parts.iter().fold(0, |kind, part| kind << TYPE_BITS | nft_type(*part));
     let bytes = match parts {
@@ -118,15 +123,15 @@ fn type_of(parts: &[KeyType]) -> (u32, u32) {
     (kind, u32::try_from(bytes).unwrap_or(0))
 }
 
-/// How long each part of a key is (NFTA_SET_DESC_CONCAT).
-fn parts(key: &[KeyType]) -> Attributes {
+/// Encodes the length of each field of a concatenated key, for `NFTA_SET_DESC_CONCAT`.
+fn field_lengths(key: &[KeyType]) -> Attributes {
     key.iter().fold(Attributes::default(), |list, part| {
         let length = u32::try_from(length(*part)).unwrap_or(0);
         list.nested(NFTA_LIST_ELEM, Attributes::default().number(NFTA_SET_FIELD_LEN, length))
     })
 }
 
-/// The number by which `nft` knows a type (libnftables, `enum datatypes`): only for its listing.
+/// Returns the `nft` data type of a key field. Only `nft` uses it, to format the set's elements.
 const fn nft_type(part: KeyType) -> u32 {
     match part {
         KeyType::Vni => TYPE_INTEGER,
@@ -139,7 +144,7 @@ const fn nft_type(part: KeyType) -> u32 {
     }
 }
 
-/// Bytes of a part of a key.
+/// Returns the length of a key field in bytes.
 pub(super) const fn length(part: KeyType) -> usize {
     match part {
         KeyType::IfName | KeyType::Ipv6 => 16,
@@ -191,36 +196,38 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
     match statement {
         Statement::Is(field, value) => vec![load(*field, 0), compare(NFT_CMP_EQ, value)],
         Statement::Not(field, value) => vec![load(*field, 0), compare(NFT_CMP_NEQ, value)],
-        Statement::LongerThan(length) => measured(packet_length(), NFT_CMP_GT, *length),
-        Statement::Percent(percent) => measured(random_below(100), NFT_CMP_LT, u32::from(*percent)),
-        Statement::In(set, fields) => looked_up(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, 0)),
+        Statement::LongerThan(length) => compare_number(packet_length(), NFT_CMP_GT, *length),
+        Statement::Percent(percent) => compare_number(random_below(100), NFT_CMP_LT, u32::from(*percent)),
+        Statement::In(set, fields) => {
+            lookup_fields(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, 0))
+        }
         Statement::NotIn(set, fields) => {
-            looked_up(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV))
+            lookup_fields(set, fields, |lookup| lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV))
         }
         Statement::Count(set, field) => vec![load(*field, 0), count(set)],
         Statement::Marked(bits) => {
-            vec![packet_mark(NFTA_META_DREG), bits_of(*bits, 0), compare(NFT_CMP_NEQ, &[0; 4])]
+            vec![packet_mark(NFTA_META_DREG), bitwise(*bits, 0), compare(NFT_CMP_NEQ, &[0; 4])]
         }
         Statement::Unmarked(bits) => {
-            vec![packet_mark(NFTA_META_DREG), bits_of(*bits, 0), compare(NFT_CMP_EQ, &[0; 4])]
+            vec![packet_mark(NFTA_META_DREG), bitwise(*bits, 0), compare(NFT_CMP_EQ, &[0; 4])]
         }
         Statement::SetPriority(map, fields) => [
-            looked_up(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00)),
+            lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00)),
             vec![set_priority()],
         ]
         .concat(),
-        Statement::ClearPriority => vec![constant(NFT_REG32_00, &[0; 4]), set_priority()],
+        Statement::ClearPriority => vec![immediate(NFT_REG32_00, &[0; 4]), set_priority()],
         Statement::IsNew => is_new(),
         Statement::Mark(bits) => {
-            vec![packet_mark(NFTA_META_DREG), bits_of(!*bits, *bits), packet_mark(NFTA_META_SREG)]
+            vec![packet_mark(NFTA_META_DREG), bitwise(!*bits, *bits), packet_mark(NFTA_META_SREG)]
         }
         Statement::Unmark(bits) => {
-            vec![packet_mark(NFTA_META_DREG), bits_of(!*bits, 0), packet_mark(NFTA_META_SREG)]
+            vec![packet_mark(NFTA_META_DREG), bitwise(!*bits, 0), packet_mark(NFTA_META_SREG)]
         }
         Statement::Notrack => vec![Attributes::default().text(NFTA_EXPR_NAME, "notrack")],
         Statement::Masquerade(ports) => masquerade(*ports),
         Statement::ToThisHost => vec![destination_type(), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())],
-        Statement::Redirect(family, map, fields) => redirect(*family, map, fields),
+        Statement::Redirect(family, map, fields) => dnat(*family, map, fields),
         Statement::Jump(chain) => vec![verdict(NFT_JUMP, Some(chain))],
         Statement::Goto(chain) => vec![verdict(NFT_GOTO, Some(chain))],
         Statement::Accept => vec![verdict(NF_ACCEPT, None)],
@@ -232,20 +239,23 @@ pub(super) fn expression(name: &str, data: Attributes) -> Attributes {
     Attributes::default().text(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data)
 }
 
-pub(super) fn compare(how: u32, value: &[u8]) -> Attributes {
+pub(super) fn compare(op: u32, value: &[u8]) -> Attributes {
     let value = Attributes::default().bytes(NFTA_DATA_VALUE, value);
     expression(
         "cmp",
         Attributes::default()
             .number(NFTA_CMP_SREG, NFT_REG32_00)
-            .number(NFTA_CMP_OP, how)
+            .number(NFTA_CMP_OP, op)
             .nested(NFTA_CMP_DATA, value),
     )
 }
 
-/// The packet's mark to the first register (`NFTA_META_DREG`), or from it (`NFTA_META_SREG`).
-fn packet_mark(way: u16) -> Attributes {
-    expression("meta", Attributes::default().number(way, NFT_REG32_00).number(NFTA_META_KEY, NFT_META_MARK))
+/// Loads the packet mark into the first register (`NFTA_META_DREG`), or sets the mark from it (`NFTA_META_SREG`).
+fn packet_mark(register_attribute: u16) -> Attributes {
+    expression(
+        "meta",
+        Attributes::default().number(register_attribute, NFT_REG32_00).number(NFTA_META_KEY, NFT_META_MARK),
+    )
 }
 
 /// Sets the packet's priority from the first register.
@@ -256,27 +266,28 @@ fn set_priority() -> Attributes {
     )
 }
 
-/// Tests the bit of NFT_CT_STATE for new connections (linux/netfilter/nf_conntrack_common.h).
+/// Matches packets whose conntrack state is `new`.
 fn is_new() -> Vec<Attributes> {
     let load = expression(
         "ct",
         Attributes::default().number(NFTA_CT_DREG, NFT_REG32_00).number(NFTA_CT_KEY, NFT_CT_STATE),
     );
-    vec![load, bits_of(ct_state_bit(IP_CT_NEW), 0), compare(NFT_CMP_NEQ, &[0; 4])]
+    vec![load, bitwise(ct_state_bit(IP_CT_NEW), 0), compare(NFT_CMP_NEQ, &[0; 4])]
 }
 
-/// The first register's bits under a mask, and others set. Marks and states are numbers of the machine's own order.
-pub(super) fn bits_of(mask: u32, set: u32) -> Attributes {
+/// Replaces the first register with `(register & mask) ^ xor`. Marks and conntrack states are in host byte order.
+pub(super) fn bitwise(mask: u32, xor: u32) -> Attributes {
     let value = |number: u32| Attributes::default().bytes(NFTA_DATA_VALUE, &number.to_ne_bytes());
     let data = Attributes::default()
         .number(NFTA_BITWISE_SREG, NFT_REG32_00)
         .number(NFTA_BITWISE_DREG, NFT_REG32_00)
         .number(NFTA_BITWISE_LEN, 4);
-    expression("bitwise", data.nested(NFTA_BITWISE_MASK, value(mask)).nested(NFTA_BITWISE_XOR, value(set)))
+    expression("bitwise", data.nested(NFTA_BITWISE_MASK, value(mask)).nested(NFTA_BITWISE_XOR, value(xor)))
 }
 
-/// A number of the kernel's is put in network order first: it is compared byte by byte (net/netfilter/nft_cmp.c).
-fn measured(number: Attributes, how: u32, value: u32) -> Vec<Attributes> {
+/// Compares a host-order number with `value`. The number is converted to network byte order first, because the kernel
+/// compares byte by byte (net/netfilter/nft_cmp.c).
+fn compare_number(number: Attributes, op: u32, value: u32) -> Vec<Attributes> {
     let registers = Attributes::default()
         .number(NFTA_BYTEORDER_SREG, NFT_REG32_00)
         .number(NFTA_BYTEORDER_DREG, NFT_REG32_00);
@@ -284,7 +295,7 @@ fn measured(number: Attributes, how: u32, value: u32) -> Vec<Attributes> {
         .number(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON)
         .number(NFTA_BYTEORDER_LEN, 4)
         .number(NFTA_BYTEORDER_SIZE, 4);
-    vec![number, expression("byteorder", order), compare(how, &value.to_be_bytes())]
+    vec![number, expression("byteorder", order), compare(op, &value.to_be_bytes())]
 }
 
 fn packet_length() -> Attributes {
@@ -304,16 +315,21 @@ fn random_below(limit: u32) -> Attributes {
     )
 }
 
-/// Looks the fields up together, one behind the other in the registers; `what` says what for.
-fn looked_up(set: &str, fields: &[Field], what: impl Fn(Attributes) -> Attributes) -> Vec<Attributes> {
+/// Loads the fields into consecutive registers and looks up their concatenation in a set. `configure` adds flags or a
+/// destination register to the lookup.
+fn lookup_fields(
+    set: &str,
+    fields: &[Field],
+    configure: impl Fn(Attributes) -> Attributes,
+) -> Vec<Attributes> {
     let mut register = 0;
     let mut all = Vec::new();
     for field in fields {
         all.push(load(*field, register));
-        register += place(*field).length().div_ceil(4);
+        register += source_of(*field).length().div_ceil(4);
     }
     let lookup = Attributes::default().text(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
-    all.push(expression("lookup", what(lookup)));
+    all.push(expression("lookup", configure(lookup)));
     all
 }
 
@@ -321,22 +337,23 @@ fn destination_type() -> Attributes {
     address_type(NFTA_FIB_F_DADDR)
 }
 
-/// The type of the source's address, to the first register.
+/// Loads the type of the source address, such as `RTN_LOCAL`, into the first register.
 pub(super) fn source_type() -> Attributes {
     address_type(NFTA_FIB_F_SADDR)
 }
 
-/// Puts the type of an address in the first register (NFT_FIB_RESULT_ADDRTYPE of NFTA_FIB_F_SADDR or NFTA_FIB_F_DADDR).
-fn address_type(of: u32) -> Attributes {
+/// Loads the type of the source address (`NFTA_FIB_F_SADDR`) or destination address (`NFTA_FIB_F_DADDR`) into the first
+/// register.
+fn address_type(flags: u32) -> Attributes {
     let data = Attributes::default()
         .number(NFTA_FIB_DREG, NFT_REG32_00)
         .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
-    expression("fib", data.number(NFTA_FIB_FLAGS, of))
+    expression("fib", data.number(NFTA_FIB_FLAGS, flags))
 }
 
-/// Takes the value of a map, an address and behind it a port, for the connection's new destination.
-fn redirect(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
-    // The family's number, and how many registers its addresses fill.
+/// Looks up the fields in a map, and DNATs the connection to the address and port found there.
+fn dnat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
+    // The port is in the register after the address, which takes one register for IPv4 and four for IPv6.
     let (number, registers) = match family {
         Family::Ipv4 => (NFPROTO_IPV4, 1),
         Family::Ipv6 => (NFPROTO_IPV6, 4),
@@ -346,7 +363,7 @@ fn redirect(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
     let data = data
         .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
         .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
-    let mut all = looked_up(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
+    let mut all = lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
     all.push(expression("nat", data));
     all
 }
@@ -360,7 +377,7 @@ fn count(set: &str) -> Attributes {
     expression("dynset", data)
 }
 
-/// Counts packets and bytes, from zero.
+/// Encodes a packet and byte counter that starts at zero.
 pub(super) fn counter() -> Attributes {
     expression(
         "counter",
@@ -380,10 +397,14 @@ fn masquerade(ports: Option<(u16, u16)>) -> Vec<Attributes> {
         .number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY | NF_NAT_RANGE_PROTO_SPECIFIED)
         .number(NFTA_MASQ_REG_PROTO_MIN, low)
         .number(NFTA_MASQ_REG_PROTO_MAX, high);
-    vec![constant(low, &first.to_be_bytes()), constant(high, &last.to_be_bytes()), expression("masq", range)]
+    vec![
+        immediate(low, &first.to_be_bytes()),
+        immediate(high, &last.to_be_bytes()),
+        expression("masq", range),
+    ]
 }
 
-fn constant(register: u32, value: &[u8]) -> Attributes {
+fn immediate(register: u32, value: &[u8]) -> Attributes {
     let value = Attributes::default().bytes(NFTA_DATA_VALUE, value);
     expression(
         "immediate",
@@ -400,48 +421,48 @@ pub(super) fn verdict(code: i32, chain: Option<&str>) -> Attributes {
     )
 }
 
-/// A verdict as data (NFTA_DATA_VERDICT).
+/// Encodes a verdict as the data of an `immediate` expression or of a verdict map element.
 pub(super) fn verdict_data(code: i32, chain: Option<&str>) -> Attributes {
     let verdict = Attributes::default().number(NFTA_VERDICT_CODE, code as u32);
     let verdict = chain.into_iter().fold(verdict, |verdict, chain| verdict.text(NFTA_VERDICT_CHAIN, chain));
     Attributes::default().nested(NFTA_DATA_VERDICT, verdict)
 }
 
-/// Where a field is found.
-enum Place {
-    /// Something that the kernel knows of the packet.
+/// Where the kernel loads a field from.
+enum FieldSource {
+    /// Packet metadata (the `meta` expression).
     Meta { key: u32, length: u32 },
-    /// Something that it knows of the packet's route.
+    /// The packet's route (the `rt` expression).
     Route { key: u32, length: u32 },
-    /// Bytes of the packet, from the header that `base` names on.
+    /// Packet bytes, at an offset from the link-layer, network or transport header that `base` selects.
     Payload { base: u32, offset: u32, length: u32 },
 }
 
-impl Place {
+impl FieldSource {
     fn length(&self) -> u32 {
         match self {
-            Place::Meta { length, .. } | Place::Route { length, .. } | Place::Payload { length, .. } => {
-                *length
-            }
+            FieldSource::Meta { length, .. }
+            | FieldSource::Route { length, .. }
+            | FieldSource::Payload { length, .. } => *length,
         }
     }
 }
 
-fn place(field: Field) -> Place {
-    let payload = |base, offset, length| Place::Payload { base, offset, length };
+fn source_of(field: Field) -> FieldSource {
+    let payload = |base, offset, length| FieldSource::Payload { base, offset, length };
     match field {
-        Field::Iifname => Place::Meta { key: NFT_META_IIFNAME, length: 16 },
-        Field::Oifname => Place::Meta { key: NFT_META_OIFNAME, length: 16 },
-        Field::Iif => Place::Meta { key: NFT_META_IIF, length: 4 },
-        Field::Iifkind => Place::Meta { key: NFT_META_IIFKIND, length: 16 },
-        Field::Oifkind => Place::Meta { key: NFT_META_OIFKIND, length: 16 },
-        Field::Priority => Place::Meta { key: NFT_META_PRIORITY, length: 4 },
-        Field::Ipv4NextHop => Place::Route { key: NFT_RT_NEXTHOP4, length: 4 },
-        Field::Ipv6NextHop => Place::Route { key: NFT_RT_NEXTHOP6, length: 16 },
+        Field::Iifname => FieldSource::Meta { key: NFT_META_IIFNAME, length: 16 },
+        Field::Oifname => FieldSource::Meta { key: NFT_META_OIFNAME, length: 16 },
+        Field::Iif => FieldSource::Meta { key: NFT_META_IIF, length: 4 },
+        Field::Iifkind => FieldSource::Meta { key: NFT_META_IIFKIND, length: 16 },
+        Field::Oifkind => FieldSource::Meta { key: NFT_META_OIFKIND, length: 16 },
+        Field::Priority => FieldSource::Meta { key: NFT_META_PRIORITY, length: 4 },
+        Field::Ipv4NextHop => FieldSource::Route { key: NFT_RT_NEXTHOP4, length: 4 },
+        Field::Ipv6NextHop => FieldSource::Route { key: NFT_RT_NEXTHOP6, length: 16 },
         Field::EtherDestination => payload(NFT_PAYLOAD_LL_HEADER, 0, 6),
-        Field::Nfproto => Place::Meta { key: NFT_META_NFPROTO, length: 1 },
-        Field::Protocol => Place::Meta { key: NFT_META_L4PROTO, length: 1 },
-        Field::PacketType => Place::Meta { key: NFT_META_PKTTYPE, length: 1 },
+        Field::Nfproto => FieldSource::Meta { key: NFT_META_NFPROTO, length: 1 },
+        Field::Protocol => FieldSource::Meta { key: NFT_META_L4PROTO, length: 1 },
+        Field::PacketType => FieldSource::Meta { key: NFT_META_PKTTYPE, length: 1 },
         Field::EtherSource => payload(NFT_PAYLOAD_LL_HEADER, 6, 6),
         Field::EtherType => payload(NFT_PAYLOAD_LL_HEADER, 12, 2),
         Field::Ipv4Source => payload(NFT_PAYLOAD_NETWORK_HEADER, 12, 4),
@@ -458,23 +479,23 @@ fn place(field: Field) -> Place {
         Field::IcmpType => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1),
         Field::NdTarget => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8, 16),
         Field::Vni => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 3),
-        Field::WasDecrypted => Place::Meta { key: NFT_META_SECPATH, length: 1 },
-        Field::WillBeEncrypted => Place::Route { key: NFT_RT_XFRM, length: 1 },
+        Field::WasDecrypted => FieldSource::Meta { key: NFT_META_SECPATH, length: 1 },
+        Field::WillBeEncrypted => FieldSource::Route { key: NFT_RT_XFRM, length: 1 },
     }
 }
 
-/// Puts a field in a register, counted from the first.
+/// Loads a field into the register `NFT_REG32_00 + register`.
 pub(super) fn load(field: Field, register: u32) -> Attributes {
     let register = NFT_REG32_00 + register;
-    match place(field) {
-        Place::Meta { key, .. } => expression(
+    match source_of(field) {
+        FieldSource::Meta { key, .. } => expression(
             "meta",
             Attributes::default().number(NFTA_META_DREG, register).number(NFTA_META_KEY, key),
         ),
-        Place::Route { key, .. } => {
+        FieldSource::Route { key, .. } => {
             expression("rt", Attributes::default().number(NFTA_RT_DREG, register).number(NFTA_RT_KEY, key))
         }
-        Place::Payload { base, offset, length } => {
+        FieldSource::Payload { base, offset, length } => {
             let data = Attributes::default()
                 .number(NFTA_PAYLOAD_DREG, register)
                 .number(NFTA_PAYLOAD_BASE, base)

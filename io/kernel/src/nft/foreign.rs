@@ -1,4 +1,6 @@
-//! Other people's chains for what is forwarded, read as far as [`tartan_dataplane::obstacles`] understands them.
+//! Reads the firewall chains of other programs, so that [`tartan_dataplane::obstacles`] can find rules that drop pod
+//! traffic. Only matches on addresses, interfaces and address family are decoded; other matches become
+//! [`Test::Unknown`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -13,35 +15,35 @@ use super::uapi::*;
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
-/// Families of tables that see forwarded packets: their numbers (NFPROTO_) and words.
+/// The table families that see forwarded packets, with the names that `nft` uses for them.
 const FAMILIES: [(u8, &str); 4] =
     [(NFPROTO_IPV4, "ip"), (NFPROTO_IPV6, "ip6"), (NFPROTO_INET, "inet"), (NFPROTO_BRIDGE, "bridge")];
-/// The most rules that are looked at in one table. Behind them nothing is told of it.
-const MOST_RULES: usize = 20_000;
+/// Maximum number of rules read from one table. A table with more rules is left out of the result.
+const MAX_RULES: usize = 20_000;
 
-/// All chains of the tables in which forwarded packets enter one by themselves.
+/// Returns all chains of the other programs' tables that have a base chain on the forward hook.
 ///
 /// # Errors
-/// When the kernel cannot be read.
+/// Fails if nftables cannot be read.
 pub(super) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError> {
     let mut all = Vec::new();
     for (number, family) in FAMILIES {
         let found =
-            nft.dump_number(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
+            nft.dump_nfproto(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
                 chain(family, body)
             })?;
         let tables: BTreeSet<String> =
             found.iter().filter(|chain| chain.entry.is_some()).map(|chain| chain.table.clone()).collect();
-        // A node with many services has tens of thousands of chains and of rules.
+        // Index the chains by name: a node with many Services has tens of thousands of chains and rules.
         let mut chains: BTreeMap<(String, String), ForeignChain> =
             found.into_iter().map(|chain| ((chain.table.clone(), chain.name.clone()), chain)).collect();
-        let mut whole = BTreeSet::new();
+        let mut complete = BTreeSet::new();
         for table in tables {
             let of_table = Attributes::default().text(NFTA_RULE_TABLE, &table);
-            let rules = nft.dump_number(NFT_MSG_GETRULE, number, &of_table, MOST_RULES, |body| {
+            let rules = nft.dump_nfproto(NFT_MSG_GETRULE, number, &of_table, MAX_RULES, |body| {
                 rule(number, body).filter(|(of, ..)| *of == table)
             })?;
-            if rules.len() > MOST_RULES {
+            if rules.len() > MAX_RULES {
                 continue;
             }
             for (_, name, rule) in rules {
@@ -49,29 +51,29 @@ pub(super) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError>
                     chain.rules.push(rule);
                 }
             }
-            whole.insert(table);
+            complete.insert(table);
         }
-        all.extend(chains.into_values().filter(|chain| whole.contains(&chain.table)));
+        all.extend(chains.into_values().filter(|chain| complete.contains(&chain.table)));
     }
     Ok(all)
 }
 
-/// Returns the chains that drop packets for this machine unless a rule accepts them, as `nft` takes them: family, table, chain.
+/// Returns other programs' input chains whose default policy is drop, each as "family table chain" in `nft` syntax.
 ///
 /// # Errors
-/// When the kernel cannot be read.
+/// Fails if nftables cannot be read.
 pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
     let mut nft = Nftables::open()?;
     let mut all = Vec::new();
     for (number, family) in FAMILIES.into_iter().filter(|(_, family)| *family != "bridge") {
         let found =
-            nft.dump_number(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
+            nft.dump_nfproto(NFT_MSG_GETCHAIN, number, &Attributes::default(), usize::MAX, |body| {
                 let (table, name) = (text(body, NFTA_CHAIN_TABLE)?, text(body, NFTA_CHAIN_NAME)?);
-                let is_it = hook(body) == Some(NF_INET_LOCAL_IN)
+                let is_match = hook(body) == Some(NF_INET_LOCAL_IN)
                     && drops(body)
                     && table != TABLE
                     && table != policy::TABLE;
-                is_it.then(|| format!("{family} {table} {name}"))
+                is_match.then(|| format!("{family} {table} {name}"))
             })?;
         all.extend(found);
     }
@@ -82,7 +84,7 @@ fn hook(body: &[u8]) -> Option<u32> {
     wire::find(body, NFTA_CHAIN_HOOK).and_then(|hook| number(wire::find(hook, NFTA_HOOK_HOOKNUM)?))
 }
 
-/// Whether a chain drops what no rule decides about.
+/// Returns true if a chain's default policy is drop.
 fn drops(body: &[u8]) -> bool {
     wire::find(body, NFTA_CHAIN_POLICY).and_then(number) == Some(NF_DROP.cast_unsigned())
 }
@@ -100,53 +102,56 @@ fn chain(family: &'static str, body: &[u8]) -> Option<ForeignChain> {
     if table == TABLE || table == policy::TABLE {
         return None;
     }
-    // A chain that translates addresses drops nothing by itself. `NF_BR_FORWARD` has the same number.
+    // Only base chains on the forward hook are entry points; NAT chains drop nothing on their own. In bridge tables the
+    // hook is `NF_BR_FORWARD`, which has the same number.
     let entry = (hook(body) == Some(NF_INET_FORWARD)).then(|| drops(body));
     Some(ForeignChain { family, table, name, entry, rules: Vec::new() })
 }
 
-/// Table, chain and what is understood of a rule.
+/// Parses a dumped rule into its table name, its chain name, and the matches and verdict that can be decoded.
 fn rule(table_family: u8, body: &[u8]) -> Option<(String, String, ForeignRule)> {
     let (table, chain) = (text(body, NFTA_RULE_TABLE)?, text(body, NFTA_RULE_CHAIN)?);
-    let mut reading = Reading { family: family(table_family), ..Reading::default() };
+    let mut parser = RuleParser { family: family(table_family), ..RuleParser::default() };
     for (_, expression) in wire::attributes(wire::find(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let name = wire::find(expression, NFTA_EXPR_NAME).and_then(wire::text).unwrap_or_default();
-        reading.take(name, wire::find(expression, NFTA_EXPR_DATA).unwrap_or_default());
+        parser.parse_expression(name, wire::find(expression, NFTA_EXPR_DATA).unwrap_or_default());
     }
     if docker::is_ours(body) {
-        // It asks for a mark that all packets of pods have there.
-        reading.rule.tests.retain(|test| *test != Test::Unknown);
+        // Tartan's own rule matches a packet mark that all pod traffic has in this chain, so ignore that match.
+        parser.rule.tests.retain(|test| *test != Test::Unknown);
     }
-    Some((table, chain, reading.rule))
+    Some((table, chain, parser.rule))
 }
 
-/// What a register holds.
+/// The packet field that an earlier expression of the rule loaded into a register.
 #[derive(Debug, Clone, Copy)]
-enum Held {
+enum RegisterValue {
     Source(Family),
     Destination(Family),
     Iifname,
     Oifname,
     Family,
-    /// The same, of which only so many bits count.
+    /// An address masked to a prefix: its family, true for the source or false for the destination, and the prefix
+    /// length.
     Masked(Family, bool, u8),
 }
 
+/// Decodes a rule's expressions in order, tracking the contents of the registers.
 #[derive(Default)]
-struct Reading {
-    held: HashMap<u32, Held>,
-    /// Whose header the network's is, if that is certain.
+struct RuleParser {
+    registers: HashMap<u32, RegisterValue>,
+    /// The packet's address family, if the table's family or an earlier match determines it.
     family: Option<Family>,
     rule: ForeignRule,
 }
 
-impl Reading {
-    fn take(&mut self, name: &str, data: &[u8]) {
+impl RuleParser {
+    fn parse_expression(&mut self, name: &str, data: &[u8]) {
         let field = |kind| wire::find(data, kind);
         let register = |kind| field(kind).and_then(number).unwrap_or(u32::MAX);
         match name {
             "payload" => {
-                let held = self.family.and_then(|of| {
+                let loaded = self.family.and_then(|of| {
                     payload(
                         of,
                         register(NFTA_PAYLOAD_BASE),
@@ -154,7 +159,7 @@ impl Reading {
                         register(NFTA_PAYLOAD_LEN),
                     )
                 });
-                self.load(register(NFTA_PAYLOAD_DREG), held);
+                self.load(register(NFTA_PAYLOAD_DREG), loaded);
             }
             "meta" if field(NFTA_META_DREG).is_some() => {
                 self.load(register(NFTA_META_DREG), meta(register(NFTA_META_KEY)))
@@ -163,29 +168,29 @@ impl Reading {
                 let mask = field(NFTA_BITWISE_MASK)
                     .and_then(|mask| wire::find(mask, NFTA_DATA_VALUE))
                     .and_then(prefix);
-                let held = self
-                    .held
+                let loaded = self
+                    .registers
                     .get(&register(NFTA_BITWISE_SREG))
                     .copied()
                     .zip(mask)
-                    .and_then(|(held, bits)| masked(held, bits));
-                self.load(register(NFTA_BITWISE_DREG), held);
+                    .and_then(|(loaded, bits)| masked(loaded, bits));
+                self.load(register(NFTA_BITWISE_DREG), loaded);
             }
             "cmp" => {
                 let value = field(NFTA_CMP_DATA)
                     .and_then(|value| wire::find(value, NFTA_DATA_VALUE))
                     .unwrap_or_default();
                 let test = self
-                    .held
+                    .registers
                     .get(&register(NFTA_CMP_SREG))
-                    .and_then(|held| compared(*held, register(NFTA_CMP_OP), value));
+                    .and_then(|loaded| parse_comparison(*loaded, register(NFTA_CMP_OP), value));
                 if let Some(Test::Family(family)) = test {
                     self.family = Some(family);
                 }
                 self.rule.tests.push(test.unwrap_or(Test::Unknown));
             }
             "lookup" => {
-                let known = self.held.contains_key(&register(NFTA_LOOKUP_SREG));
+                let known = self.registers.contains_key(&register(NFTA_LOOKUP_SREG));
                 self.rule.tests.push(if known { Test::Among } else { Test::Unknown });
             }
             "immediate" if register(NFTA_IMMEDIATE_DREG) == NFT_REG_VERDICT => {
@@ -200,26 +205,28 @@ impl Reading {
                 Some("set") => self.rule.tests.push(Test::Among),
                 _ => self.rule.tests.push(Test::Unknown),
             },
-            // What loads something into a register that is not known here, or does nothing to the packet's way.
+            // These expressions do not affect whether the rule matches. Some overwrite a register with an unknown
+            // value.
             "meta" | "ct" | "counter" | "log" | "immediate" | "target" | "rt" | "fib" | "exthdr"
             | "notrack" => {
                 if matches!(name, "ct" | "rt" | "fib" | "exthdr") {
-                    self.held.clear();
+                    self.registers.clear();
                 }
             }
             _ => self.rule.tests.push(Test::Unknown),
         }
     }
 
-    fn load(&mut self, register: u32, held: Option<Held>) {
-        match held {
-            Some(held) => self.held.insert(register, held),
-            None => self.held.remove(&register),
+    fn load(&mut self, register: u32, loaded: Option<RegisterValue>) {
+        match loaded {
+            Some(loaded) => self.registers.insert(register, loaded),
+            None => self.registers.remove(&register),
         };
     }
 }
 
-/// The family of which all packets of a table are (NFPROTO_).
+/// Converts a table's `NFPROTO_*` number to an IP family. Returns `None` for tables that are not limited to one IP
+/// family.
 pub(super) fn family(number: u8) -> Option<Family> {
     match number {
         NFPROTO_IPV4 => Some(Family::Ipv4),
@@ -228,48 +235,49 @@ pub(super) fn family(number: u8) -> Option<Family> {
     }
 }
 
-/// The number of the tables that see packets of one family.
-pub(super) const fn number_of(family: Family) -> u8 {
+/// Returns the `NFPROTO_*` number of the tables for one IP family (`ip` or `ip6`).
+pub(super) const fn nfproto_of(family: Family) -> u8 {
     match family {
         Family::Ipv4 => NFPROTO_IPV4,
         Family::Ipv6 => NFPROTO_IPV6,
     }
 }
 
-/// Addresses in the network's header. Of one that is compared at whole bytes only those are loaded.
-fn payload(family: Family, base: u32, offset: u32, length: u32) -> Option<Held> {
+/// Recognizes a load of the source or destination address from the IP header. For a prefix that ends on a byte
+/// boundary, the rule loads only the bytes of the prefix.
+fn payload(family: Family, base: u32, offset: u32, length: u32) -> Option<RegisterValue> {
     if length == 0 || length > u32::from(family.bits() / 8) {
         return None;
     }
     match (family, base, offset) {
         (Family::Ipv4, NFT_PAYLOAD_NETWORK_HEADER, 12) | (Family::Ipv6, NFT_PAYLOAD_NETWORK_HEADER, 8) => {
-            Some(Held::Source(family))
+            Some(RegisterValue::Source(family))
         }
         (Family::Ipv4, NFT_PAYLOAD_NETWORK_HEADER, 16) | (Family::Ipv6, NFT_PAYLOAD_NETWORK_HEADER, 24) => {
-            Some(Held::Destination(family))
+            Some(RegisterValue::Destination(family))
         }
         _ => None,
     }
 }
 
-fn meta(key: u32) -> Option<Held> {
+fn meta(key: u32) -> Option<RegisterValue> {
     match key {
-        NFT_META_IIFNAME => Some(Held::Iifname),
-        NFT_META_OIFNAME => Some(Held::Oifname),
-        NFT_META_NFPROTO => Some(Held::Family),
+        NFT_META_IIFNAME => Some(RegisterValue::Iifname),
+        NFT_META_OIFNAME => Some(RegisterValue::Oifname),
+        NFT_META_NFPROTO => Some(RegisterValue::Family),
         _ => None,
     }
 }
 
-fn masked(held: Held, bits: u8) -> Option<Held> {
-    match held {
-        Held::Source(family) => Some(Held::Masked(family, true, bits)),
-        Held::Destination(family) => Some(Held::Masked(family, false, bits)),
+fn masked(loaded: RegisterValue, bits: u8) -> Option<RegisterValue> {
+    match loaded {
+        RegisterValue::Source(family) => Some(RegisterValue::Masked(family, true, bits)),
+        RegisterValue::Destination(family) => Some(RegisterValue::Masked(family, false, bits)),
         _ => None,
     }
 }
 
-/// How many bits a mask has; None if they are not the first.
+/// Returns the prefix length of a netmask, or `None` if its set bits are not contiguous from the start.
 fn prefix(mask: &[u8]) -> Option<u8> {
     let ones: u32 = mask.iter().map(|byte| byte.count_ones()).sum();
     let leading: u32 = mask.iter().take_while(|byte| **byte == 0xff).count() as u32 * 8
@@ -277,23 +285,23 @@ fn prefix(mask: &[u8]) -> Option<u8> {
     (ones == leading).then(|| u8::try_from(ones).ok()).flatten()
 }
 
-fn compared(held: Held, how: u32, value: &[u8]) -> Option<Test> {
-    let wanted = match how {
+fn parse_comparison(loaded: RegisterValue, op: u32, value: &[u8]) -> Option<Test> {
+    let wanted = match op {
         NFT_CMP_EQ => true,
         NFT_CMP_NEQ => false,
         _ => return None,
     };
-    let whole = u8::try_from(value.len() * 8).ok()?;
-    Some(match held {
-        Held::Source(family) => Test::Source(range(family, value, whole)?, wanted),
-        Held::Destination(family) => Test::Destination(range(family, value, whole)?, wanted),
-        Held::Masked(family, true, bits) => Test::Source(range(family, value, bits)?, wanted),
-        Held::Masked(family, false, bits) => Test::Destination(range(family, value, bits)?, wanted),
-        Held::Iifname => Test::Iifname(name(value), wanted),
-        Held::Oifname => Test::Oifname(name(value), wanted),
-        Held::Family if wanted && value == [NFPROTO_IPV4] => Test::Family(Family::Ipv4),
-        Held::Family if wanted && value == [NFPROTO_IPV6] => Test::Family(Family::Ipv6),
-        Held::Family => return None,
+    let full_length = u8::try_from(value.len() * 8).ok()?;
+    Some(match loaded {
+        RegisterValue::Source(family) => Test::Source(range(family, value, full_length)?, wanted),
+        RegisterValue::Destination(family) => Test::Destination(range(family, value, full_length)?, wanted),
+        RegisterValue::Masked(family, true, bits) => Test::Source(range(family, value, bits)?, wanted),
+        RegisterValue::Masked(family, false, bits) => Test::Destination(range(family, value, bits)?, wanted),
+        RegisterValue::Iifname => Test::Iifname(name(value), wanted),
+        RegisterValue::Oifname => Test::Oifname(name(value), wanted),
+        RegisterValue::Family if wanted && value == [NFPROTO_IPV4] => Test::Family(Family::Ipv4),
+        RegisterValue::Family if wanted && value == [NFPROTO_IPV6] => Test::Family(Family::Ipv6),
+        RegisterValue::Family => return None,
     })
 }
 
@@ -329,16 +337,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_of_the_tables_family_are_taken_for_addresses() {
-        let source = |family, offset, length| matches!(payload(family, NFT_PAYLOAD_NETWORK_HEADER, offset, length), Some(Held::Source(found)) if found == family);
+    fn payload_loads_are_recognized_only_at_address_offsets() {
+        let source = |family, offset, length| matches!(payload(family, NFT_PAYLOAD_NETWORK_HEADER, offset, length), Some(RegisterValue::Source(found)) if found == family);
         assert!(source(Family::Ipv4, 12, 4) && source(Family::Ipv4, 12, 2));
         assert!(source(Family::Ipv6, 8, 16));
-        assert!(!source(Family::Ipv4, 8, 1), "the time to live");
+        assert!(!source(Family::Ipv4, 8, 1), "offset 8 is the TTL");
         assert!(!source(Family::Ipv4, 12, 8), "both addresses at once");
         assert!(!source(Family::Ipv6, 12, 4));
         assert!(
             family(NFPROTO_INET).is_none() && family(NFPROTO_BRIDGE).is_none(),
-            "not certain before it is compared"
+            "inet and bridge tables see both families"
         );
     }
 }

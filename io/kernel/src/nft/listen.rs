@@ -1,4 +1,5 @@
-//! What the kernel tells of changes to our tables (NFNLGRP_NFTABLES).
+//! Receives nftables change notifications (`NFNLGRP_NFTABLES`), to detect when another process modifies Tartan's
+//! tables.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -12,31 +13,32 @@ use super::{docker, elements, policy, socket};
 use crate::KernelError;
 use crate::rtnl::{self, DATAGRAM, Messages};
 
-/// Room for notices that nobody has taken yet.
-const QUEUE: usize = 4 << 20;
+/// Size of the receive buffer, in which notifications wait until they are read.
+const RECEIVE_BUFFER_SIZE: usize = 4 << 20;
 
-/// The socket that notices come by; it never blocks.
+/// A socket that is subscribed to nftables notifications. Reading from it never blocks.
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: Socket,
     buffer: Vec<u8>,
 }
 
-/// What was told.
+/// A summary of the notifications received since the last read.
 #[derive(Debug, Default)]
 pub(crate) struct Heard {
-    /// Changes of elements.
+    /// Set elements that were added to or removed from the `tartan` tables.
     pub(crate) rows: Vec<Notice>,
-    /// Somebody else changed tables, chains, rules or sets of ours, or the chain of Docker's that has a rule of ours, or
-    /// something was lost.
+    /// The ruleset must be read again: notifications were lost, or another process changed Tartan's tables, chains,
+    /// rules or sets, or a Docker chain that Tartan depends on.
     pub(crate) stale: bool,
-    /// The same of the table of policies, and of its elements.
+    /// The policy table must be read again: notifications were lost, or another process changed the table or its
+    /// elements.
     pub(crate) policy_stale: bool,
-    /// So did others with tables of their own.
+    /// Tables, chains or rules of other programs may have changed.
     pub(crate) foreign: bool,
 }
 
-/// The addresses that our own changes bear: what they did is known.
+/// The netlink port IDs of Tartan's own sockets. Changes made through these sockets do not make the tables stale.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ports {
     pub(crate) ruleset: u32,
@@ -46,23 +48,27 @@ pub(crate) struct Ports {
 impl Listener {
     pub(crate) fn open() -> Result<Listener, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &QUEUE).map_err(|e| KernelError::Socket(e.into()))?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+            .map_err(|e| KernelError::Socket(e.into()))?;
         socket.add_membership(NFNLGRP_NFTABLES).map_err(KernelError::Socket)?;
         Ok(Listener { socket, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
-    /// Everything that has come; what these ports did to tables, chains, rules and sets is known.
+    /// Reads all pending notifications. Changes to tables, chains, rules and sets that came from `ports` are not
+    /// reported as stale.
     pub(crate) fn drain(&mut self, ports: Ports) -> Heard {
-        let mut heard = Heard::default();
+        let mut changes = Heard::default();
         loop {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
-                Ok(()) => Messages(&self.buffer).for_each(|message| hear(&message, ports, &mut heard)),
-                Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return heard,
+                Ok(()) => {
+                    Messages(&self.buffer).for_each(|message| handle_message(&message, ports, &mut changes))
+                }
+                Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return changes,
                 Err(error) => {
-                    (heard.stale, heard.policy_stale, heard.foreign) = (true, true, true);
-                    // Any other error would come again, so it must not be waited out here.
+                    (changes.stale, changes.policy_stale, changes.foreign) = (true, true, true);
+                    // After an overrun, keep reading. Any other error would repeat forever, so return.
                     if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EMSGSIZE)) {
-                        return heard;
+                        return changes;
                     }
                 }
             }
@@ -76,32 +82,34 @@ impl AsFd for Listener {
     }
 }
 
-fn hear(message: &rtnl::Message<'_>, ports: Ports, heard: &mut Heard) {
-    heard.foreign |= is_foreign(message);
-    heard.stale |= docker::is_concerned(message) && message.port() != ports.ruleset;
-    let (Some((kind, family)), Some(body)) = (socket::head(message), socket::body(message)) else { return };
+fn handle_message(message: &rtnl::Message<'_>, ports: Ports, changes: &mut Heard) {
+    changes.foreign |= is_foreign(message);
+    changes.stale |= docker::affects_docker_chains(message) && message.port() != ports.ruleset;
+    let (Some((kind, family)), Some(body)) = (socket::kind_and_family(message), socket::body(message)) else {
+        return;
+    };
     if kind != NFT_MSG_NEWGEN && family == TableFamily::Inet && policy::is_ours(body) {
-        heard.policy_stale |= message.port() != ports.policy;
+        changes.policy_stale |= message.port() != ports.policy;
     }
     if kind == NFT_MSG_NEWGEN || !elements::is_ours(body) {
         return;
     }
     if !matches!(kind, NFT_MSG_NEWSETELEM | NFT_MSG_DELSETELEM) {
-        heard.stale |= message.port() != ports.ruleset;
+        changes.stale |= message.port() != ports.ruleset;
         return;
     }
-    let Some((set, list)) = elements::listed(body) else { return };
+    let Some((set, list)) = elements::parse_list(body) else { return };
     let rows = list.filter_map(|bytes| elements::element(family, set, bytes)).map(Row::Element);
-    heard.rows.extend(rows.map(|row| match kind {
+    changes.rows.extend(rows.map(|row| match kind {
         NFT_MSG_NEWSETELEM => Notice::Is(row),
         _ => Notice::Gone(row.key()),
     }));
 }
 
-/// Whether a message tells of chains or rules that are not ours, of whatever family.
+/// Returns true if a notification reports a change to another program's table, chain or rule, in any address family.
 fn is_foreign(message: &rtnl::Message<'_>) -> bool {
     let Some(kind) = socket::kind_of(message) else { return false };
-    let tells = matches!(
+    let is_relevant = matches!(
         kind,
         NFT_MSG_NEWTABLE
             | NFT_MSG_DELTABLE
@@ -110,5 +118,5 @@ fn is_foreign(message: &rtnl::Message<'_>) -> bool {
             | NFT_MSG_NEWRULE
             | NFT_MSG_DELRULE
     );
-    tells && !socket::body(message).is_some_and(|body| elements::is_ours(body) || policy::is_ours(body))
+    is_relevant && !socket::body(message).is_some_and(|body| elements::is_ours(body) || policy::is_ours(body))
 }

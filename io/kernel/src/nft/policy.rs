@@ -1,14 +1,21 @@
-//! The table of policies: written in transactions that the kernel takes whole or not at all, and read back.
+//! Maintains the `tartan-policy` table, which enforces network policy: applies changes to its rows in atomic
+//! transactions, and reads the rows back. [`tartan_dataplane::policy`] defines the rows.
+//!
+//! A connection is evaluated in three lookups. The pod's address selects an *identity* (a group of pods with the same
+//! policies), the server port selects a *peer set*, and the peer's address selects the verdict.
+//!
+//! An allowed connection stores the current *epoch*, a generation number, in its conntrack mark, and its later packets
+//! skip evaluation. Advancing the epoch causes all established connections to be evaluated again.
 
-mod draft;
+mod compare;
 mod elements;
+mod expr;
 mod hosts;
+mod layout;
 mod peers;
 mod read;
-mod same;
-mod shape;
 mod strays;
-mod terms;
+mod transaction;
 mod write;
 
 use std::collections::BTreeSet;
@@ -16,64 +23,66 @@ use std::collections::BTreeSet;
 use tartan_dataplane::policy::{Direction, Epoch, Judge, PolicyRow, TABLE};
 use tartan_dataplane::{Connection, Notice, Step, StepError};
 
-use super::ruleset::{OWNED, about_table, garbled, is_about_the_tables};
+use super::ruleset::{OWNED, is_table_conflict, read_error, table_error};
 use super::socket::Nftables;
 use super::uapi::NFTA_TABLE_NAME;
 use crate::conntrack::{Connections, Flow, Marks};
 use crate::wire;
 use crate::{KernelError, Refused, TcpConnection};
-use draft::For;
-use read::Found;
-pub(crate) use shape::{LOG_GROUP, log_prefix};
-use write::{Todo, Way};
+pub(crate) use layout::{LOG_GROUP, log_prefix};
+use read::TableContents;
+use transaction::Origin;
+use write::{RowChange, WriteMode};
 
-/// How often a transaction is tried, each time in another way.
-const TRIES: usize = 8;
+/// Maximum number of attempts at a transaction. Each retry uses a different [`WriteMode`], or skips failed removals.
+const MAX_ATTEMPTS: usize = 8;
 
-/// Keeps the table of policies in the kernel.
+/// Writes and reads the policy table.
 #[derive(Debug)]
 pub(crate) struct Policy {
     nft: Nftables,
     connections: Connections,
-    /// The flags of our table, as far as the kernel takes them.
+    /// The table flags in use: [`OWNED`], or 0 if the kernel does not support ownership.
     flags: u32,
-    /// What is known of the table; None if it was not read.
-    known: Option<Known>,
-    /// Whether this hand wrote what is constant in it.
+    /// The cached state of the table, or `None` if the table has not been read yet.
+    state: Option<TableState>,
+    /// True if this process wrote the table's static chains and sets.
     has_written: bool,
 }
 
-/// What is known of the table between two transactions.
+/// The state of the policy table that is cached between transactions.
 #[derive(Debug, Default)]
-struct Known {
-    /// The epoch that marks bear; None if there is no table, or not one that can be read.
+struct TableState {
+    /// The epoch that the table writes into conntrack marks. `None` if the table is missing or its epoch is unreadable.
     epoch: Option<Epoch>,
-    /// Whether something in it is not as it would be written.
-    is_strange: bool,
+    /// True if the table has missing, modified or unknown objects.
+    is_damaged: bool,
 }
 
-/// What became of steps.
+/// The result of applying steps to the policy table.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) answers: Vec<Result<(), StepError>>,
-    /// What is in the table by what the kernel took.
+    /// The row changes that the kernel committed.
     pub(crate) told: Vec<Notice>,
-    /// More may have changed than was asked for.
+    /// True if the table may differ from what the steps requested, so it must be read again.
     pub(crate) is_stale: bool,
 }
 
-/// What was refused, by what for.
-type Refusals = Vec<(For, Refused)>;
+/// The kernel's errors for a transaction, each with the origin of the rejected message.
+type Rejections = Vec<(Origin, Refused)>;
 
 impl Policy {
+    /// Opens the netlink sockets for nftables and conntrack.
+    ///
     /// # Errors
-    /// When the kernel has no netfilter netlink.
+    /// Fails if the kernel does not support netfilter netlink.
     pub(crate) fn open() -> Result<Policy, KernelError> {
         Ok(Policy {
             nft: Nftables::open()?,
             connections: Connections::open()?,
             flags: OWNED,
-            known: None,
+            state: None,
             has_written: false,
         })
     }
@@ -82,228 +91,258 @@ impl Policy {
         self.flags = 0;
     }
 
-    /// The address that notices of this hand's own changes bear.
+    /// Returns the netlink port ID that notifications about this socket's own changes carry.
     pub(crate) fn port(&self) -> u32 {
-        self.nft.port()
+        self.nft.port_id()
     }
 
-    /// All rows that are in the table.
+    /// Reads all rows of the table. Returns no rows if the table does not exist.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if nftables cannot be read.
     pub(crate) fn read(&mut self) -> Result<Vec<PolicyRow>, KernelError> {
-        let Some(found) = self.look()? else {
+        let Some(found) = self.read_table()? else {
             self.has_written = false;
             return Ok(Vec::new());
         };
-        let is_held = found.flags == self.flags && (self.flags == 0 || found.owner == Some(self.nft.port()));
-        let intact = self.has_written && is_held && !found.is_strange;
-        let judge = Judge { intact, epoch: found.epoch.unwrap_or(Epoch::LAST), stages: found.stages };
-        Ok([PolicyRow::Judge(judge)].into_iter().chain(found.rows).collect())
+        let is_owned =
+            found.flags == self.flags && (self.flags == 0 || found.owner == Some(self.nft.port_id()));
+        let intact = self.has_written && is_owned && !found.is_damaged;
+        let table = Judge { intact, epoch: found.epoch.unwrap_or(Epoch::LAST), stages: found.stages };
+        Ok([PolicyRow::Judge(table)].into_iter().chain(found.rows).collect())
     }
 
-    /// How many packets were refused in each direction, or in none, since the table was made.
+    /// Returns the number of packets denied per direction since the table was created. Packets that were dropped
+    /// without a policy verdict, such as invalid ones, are counted under `None`.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if nftables cannot be read.
     pub(crate) fn denied(&mut self) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
-        read::counted(&mut self.nft)
+        read::deny_counters(&mut self.nft)
     }
 
-    /// Has the kernel track connections of before.
+    /// Creates conntrack entries for TCP connections that were established before connection tracking started.
     ///
     /// # Errors
-    /// When it takes none.
+    /// Fails if the kernel rejects an entry.
     pub(crate) fn track(&mut self, connections: &[TcpConnection]) -> Result<usize, KernelError> {
         self.connections.track(connections)
     }
 
-    /// The connections that both ends use.
+    /// Returns the tracked connections that have seen traffic in both directions.
     ///
     /// # Errors
-    /// When the kernel does not tell of them.
+    /// Fails if the conntrack table cannot be dumped.
     pub(crate) fn connections(&mut self) -> Result<Vec<Connection>, KernelError> {
         self.connections.in_use()
     }
 
-    /// Has the kernel forget connections.
+    /// Deletes the conntrack entries that match the predicate.
     ///
     /// # Errors
-    /// When it does not tell of them, or keeps them.
-    pub(crate) fn forget(&mut self, is_wrong: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
-        self.connections.forget(is_wrong)
+    /// Fails if the conntrack table cannot be dumped, or if an entry cannot be deleted.
+    pub(crate) fn forget(&mut self, predicate: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
+        self.connections.forget(predicate)
     }
 
-    fn look(&mut self) -> Result<Option<Found>, KernelError> {
+    fn read_table(&mut self) -> Result<Option<TableContents>, KernelError> {
         let found = read::read(&mut self.nft)?;
-        self.known = Some(found.as_ref().map_or_else(Known::default, Known::of));
+        self.state = Some(found.as_ref().map_or_else(TableState::default, TableState::of));
         Ok(found)
     }
 
-    fn known(&mut self) -> Result<&mut Known, KernelError> {
-        if self.known.is_none() {
-            self.look()?;
+    fn state(&mut self) -> Result<&mut TableState, KernelError> {
+        if self.state.is_none() {
+            self.read_table()?;
         }
-        Ok(self.known.get_or_insert_default())
+        Ok(self.state.get_or_insert_default())
     }
 
-    /// Takes all steps at once. Connections are judged anew only when everything is in force.
+    /// Applies all steps atomically. A new epoch, which re-evaluates established connections, takes effect only once
+    /// all other changes have.
     pub(crate) fn apply(&mut self, steps: &[&Step]) -> Outcome {
-        let todo: Vec<Todo<'_>> = steps.iter().filter_map(|step| Todo::of(step)).collect();
-        let result = if todo.iter().any(Todo::removes_table) { self.remove() } else { self.change(&todo) };
+        let changes: Vec<RowChange<'_>> = steps.iter().filter_map(|step| RowChange::of(step)).collect();
+        let result =
+            if changes.iter().any(RowChange::removes_table) { self.remove() } else { self.change(&changes) };
         match result {
             Ok(is_stale) => {
-                let told = todo.iter().map(Todo::told).collect();
+                let told = changes.iter().map(RowChange::notice).collect();
                 Outcome { answers: vec![Ok(()); steps.len()], told, is_stale }
             }
             Err(refused) => {
-                let answers = (0..steps.len()).map(|step| Err(answer(step, steps, &refused))).collect();
+                let answers = (0..steps.len()).map(|step| Err(step_error(step, steps, &refused))).collect();
                 Outcome { answers, told: Vec::new(), is_stale: true }
             }
         }
     }
 
-    fn remove(&mut self) -> Result<bool, Refusals> {
-        let mut draft = draft::Draft::new(false);
-        draft.delete_table();
-        (self.known, self.has_written) = (None, false);
-        match self.nft.commit(&draft.finish().0) {
+    fn remove(&mut self) -> Result<bool, Rejections> {
+        let mut txn = transaction::Transaction::new(false);
+        txn.delete_table();
+        (self.state, self.has_written) = (None, false);
+        match self.nft.commit(&txn.finish().0) {
             Err(refused) if !refused.iter().all(|(_, refused)| refused.errno == libc::ENOENT) => {
-                Err(refused.into_iter().map(|(_, refused)| (For::Table, refused)).collect())
+                Err(refused.into_iter().map(|(_, refused)| (Origin::Table, refused)).collect())
             }
             _ => Ok(false),
         }
     }
 
-    /// Begins the epoch in a transaction of its own if sets of ranges change with it. A packet that came between would be judged by
-    /// what they had before, and its connection would never be asked again.
-    fn change(&mut self, todo: &[Todo<'_>]) -> Result<bool, Refusals> {
-        let judge = todo.iter().find_map(Todo::judge).filter(|_| todo.iter().any(Todo::is_about_ranges));
-        let Some(judge) = judge else { return self.transact(todo) };
-        let epoch = match self.known().map_err(|error| unread(&error))?.epoch {
-            Some(epoch) if epoch == judge.epoch => return self.transact(todo),
+    /// Applies the changes. If they modify interval sets and also advance the epoch, the epoch goes into a second
+    /// transaction. The kernel activates interval sets after the rest of a transaction, so a packet could otherwise be
+    /// evaluated against the old ranges and marked with the new epoch, and its connection would never be re-evaluated.
+    fn change(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
+        let table = changes
+            .iter()
+            .find_map(RowChange::table)
+            .filter(|_| changes.iter().any(RowChange::modifies_interval_set));
+        let Some(table) = table else { return self.transact(changes) };
+        let epoch = match self.state().map_err(|error| read_failure(&error))?.epoch {
+            Some(epoch) if epoch == table.epoch => return self.transact(changes),
             Some(epoch) => epoch,
-            None => before(judge.epoch),
+            None => previous_epoch(table.epoch),
         };
-        let held = PolicyRow::Judge(Judge { epoch, ..judge.clone() });
-        let mut first = todo.to_vec();
-        first.iter_mut().filter(|todo| todo.judge().is_some()).for_each(|todo| todo.put = Some(&held));
+        let with_old_epoch = PolicyRow::Judge(Judge { epoch, ..table.clone() });
+        let mut first = changes.to_vec();
+        first
+            .iter_mut()
+            .filter(|change| change.table().is_some())
+            .for_each(|change| change.new = Some(&with_old_epoch));
         let is_stale = self.transact(&first)?;
-        let new = PolicyRow::Judge(judge.clone());
-        let begun = self.transact(&[Todo { put: Some(&new), was: Some(&held) }]);
-        let of_table = |(_, refused): (For, Refused)| (For::Table, refused);
-        begun.map(|more| is_stale || more).map_err(|refusals| refusals.into_iter().map(of_table).collect())
+        let new = PolicyRow::Judge(table.clone());
+        let advanced = self.transact(&[RowChange { new: Some(&new), old: Some(&with_old_epoch) }]);
+        let of_table = |(_, refused): (Origin, Refused)| (Origin::Table, refused);
+        advanced
+            .map(|more| is_stale || more)
+            .map_err(|rejections| rejections.into_iter().map(of_table).collect())
     }
 
-    /// Tries in place first. A table that is not as it should be is made anew with the rows that it has, where it cannot
-    /// be owned it is an ordinary one. Gives whether more may have changed than was asked for.
-    fn transact(&mut self, todo: &[Todo<'_>]) -> Result<bool, Refusals> {
-        let is_strange = self.known().map_err(|error| unread(&error))?.is_strange;
-        let judge = todo.iter().find_map(Todo::judge);
-        if let Some(judge) = judge {
-            self.adopt().map_err(|error| unread(&error))?;
-            self.sweep(judge.epoch).map_err(|error| unread(&error))?;
+    /// Commits the changes, updating the table in place if possible. A damaged table is recreated with its current
+    /// rows. If the kernel does not support table ownership, falls back to an ordinary table. Returns true if more may
+    /// have changed than was requested.
+    fn transact(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
+        let is_damaged = self.state().map_err(|error| read_failure(&error))?.is_damaged;
+        let table = changes.iter().find_map(RowChange::table);
+        if let Some(table) = table {
+            self.adopt().map_err(|error| read_failure(&error))?;
+            self.clear_stale_marks(table.epoch).map_err(|error| read_failure(&error))?;
         }
-        let mut way = Way { flags: self.flags, anew: judge.is_some() && is_strange, each: false };
+        let mut mode =
+            WriteMode { flags: self.flags, recreate: table.is_some() && is_damaged, one_per_message: false };
         let mut skipped = BTreeSet::new();
         let mut last = Vec::new();
-        for _ in 0..TRIES {
-            let refused = match self.attempt(todo, way, &skipped) {
+        for _ in 0..MAX_ATTEMPTS {
+            let refused = match self.attempt(changes, mode, &skipped) {
                 Ok(()) => {
-                    self.note(todo, way);
-                    return Ok(way.anew || !skipped.is_empty());
+                    self.record_commit(changes, mode);
+                    return Ok(mode.recreate || !skipped.is_empty());
                 }
                 Err(refused) => refused,
             };
-            let next = self.another_way(todo, way, &refused, &mut skipped);
+            let next = self.next_mode(changes, mode, &refused, &mut skipped);
             last = refused;
             match next {
-                Some(next) => way = next,
+                Some(next) => mode = next,
                 None => break,
             }
         }
         Err(last)
     }
 
-    /// Takes over the table of an agent that has ended. The kernel lets no base chain come in the transaction that does so
-    /// (`nf_tables_addchain`). Whoever cannot take it over learns why from what comes next.
+    /// Takes ownership of a table left by a previous agent. This needs its own transaction, because the kernel does not
+    /// allow adding a base chain in the transaction that changes the owner (`nf_tables_addchain`). Errors are ignored
+    /// here, because the next transaction reports them.
     fn adopt(&mut self) -> Result<(), KernelError> {
-        if !self.has_written && self.known()?.epoch.is_some() {
-            let mut draft = draft::Draft::new(false);
-            draft.begin(For::Table);
-            draft.table(self.flags);
-            self.nft.commit(&draft.finish().0).ok();
+        if !self.has_written && self.state()?.epoch.is_some() {
+            let mut txn = transaction::Transaction::new(false);
+            txn.begin(Origin::Table);
+            txn.table(self.flags);
+            self.nft.commit(&txn.finish().0).ok();
         }
         Ok(())
     }
 
-    fn another_way(
+    /// Chooses how to retry a rejected transaction, and adds removals of missing objects to `skipped`. Returns `None`
+    /// if a retry cannot help.
+    fn next_mode(
         &mut self,
-        todo: &[Todo<'_>],
-        way: Way,
-        refused: &Refusals,
+        changes: &[RowChange<'_>],
+        mode: WriteMode,
+        refused: &Rejections,
         skipped: &mut BTreeSet<usize>,
-    ) -> Option<Way> {
-        let writes = todo.iter().any(|todo| todo.judge().is_some());
-        let is_about_table =
-            |(reason, refused): &(For, Refused)| *reason == For::Table && is_about_the_tables(refused.errno);
-        if writes && refused.iter().any(is_about_table) {
-            return match way {
-                Way { anew: false, .. } => Some(Way { anew: true, ..way }),
-                Way { flags: 0, .. } => None,
+    ) -> Option<WriteMode> {
+        let writes = changes.iter().any(|change| change.table().is_some());
+        let is_conflict = |(origin, refused): &(Origin, Refused)| {
+            *origin == Origin::Table && is_table_conflict(refused.errno)
+        };
+        if writes && refused.iter().any(is_conflict) {
+            return match mode {
+                WriteMode { recreate: false, .. } => Some(WriteMode { recreate: true, ..mode }),
+                WriteMode { flags: 0, .. } => None,
                 _ => {
                     tracing::info!("this kernel does not let our nftables be owned; others can change them");
-                    Some(Way { flags: 0, anew: false, ..way })
+                    Some(WriteMode { flags: 0, recreate: false, ..mode })
                 }
             };
         }
-        if refused.iter().any(|(reason, _)| !matches!(reason, For::Step(_))) {
+        if refused.iter().any(|(origin, _)| !matches!(origin, Origin::Step(_))) {
             return None;
         }
-        if !way.each {
-            // Something may be in it that nobody told of.
-            let is_strange =
-                writes && self.look().is_ok_and(|found| found.is_some_and(|found| found.is_strange));
-            return Some(Way { each: true, anew: way.anew || is_strange, ..way });
+        if !mode.one_per_message {
+            // Read the table again: it may have been modified without a notification.
+            let is_damaged =
+                writes && self.read_table().is_ok_and(|found| found.is_some_and(|found| found.is_damaged));
+            return Some(WriteMode { one_per_message: true, recreate: mode.recreate || is_damaged, ..mode });
         }
-        // What is not there need not be taken away.
-        let absent = refused.iter().filter_map(|(reason, refused)| match reason {
-            For::Step(step) if refused.errno == libc::ENOENT => Some(*step),
+        // Skip steps that remove an object that does not exist.
+        let absent = refused.iter().filter_map(|(origin, refused)| match origin {
+            Origin::Step(step) if refused.errno == libc::ENOENT => Some(*step),
             _ => None,
         });
         let absent: Vec<usize> =
-            absent.filter(|step| todo.get(*step).is_some_and(Todo::is_removal)).collect();
+            absent.filter(|step| changes.get(*step).is_some_and(RowChange::is_removal)).collect();
         let before = skipped.len();
         skipped.extend(absent);
-        (skipped.len() > before).then_some(way)
+        (skipped.len() > before).then_some(mode)
     }
 
-    fn attempt(&mut self, todo: &[Todo<'_>], way: Way, skipped: &BTreeSet<usize>) -> Result<(), Refusals> {
-        let found = if way.anew { self.look().map_err(|error| unread(&error))? } else { None };
-        let (batch, reasons) =
-            if way.anew { write::anew(todo, way, found) } else { write::in_place(todo, way, skipped) };
-        let reason = |position: usize| reasons.get(position).copied().unwrap_or(For::Table);
+    fn attempt(
+        &mut self,
+        changes: &[RowChange<'_>],
+        mode: WriteMode,
+        skipped: &BTreeSet<usize>,
+    ) -> Result<(), Rejections> {
+        let found =
+            if mode.recreate { self.read_table().map_err(|error| read_failure(&error))? } else { None };
+        let (batch, origins) = if mode.recreate {
+            write::recreate(changes, mode, found)
+        } else {
+            write::in_place(changes, mode, skipped)
+        };
+        let origin = |position: usize| origins.get(position).copied().unwrap_or(Origin::Table);
         self.nft.commit(&batch).map_err(|refused| {
-            refused.into_iter().map(|(position, refused)| (reason(position), refused)).collect()
+            refused.into_iter().map(|(position, refused)| (origin(position), refused)).collect()
         })
     }
 
-    /// Keeps what the kernel took.
-    fn note(&mut self, todo: &[Todo<'_>], way: Way) {
-        self.flags = way.flags;
-        let known = self.known.get_or_insert_default();
-        if let Some(judge) = todo.iter().find_map(Todo::judge) {
-            *known = Known { epoch: Some(judge.epoch), is_strange: false };
+    /// Updates the cached state after a successful commit.
+    fn record_commit(&mut self, changes: &[RowChange<'_>], mode: WriteMode) {
+        self.flags = mode.flags;
+        let state = self.state.get_or_insert_default();
+        if let Some(table) = changes.iter().find_map(RowChange::table) {
+            *state = TableState { epoch: Some(table.epoch), is_damaged: false };
             self.has_written = true;
         }
     }
 
-    /// Who enters a half of the epochs takes its marks off all connections before, as they are of long ago. So may all be
-    /// where there was no table, or where an agent of before wrote it: whether it kept the number is not known.
-    fn sweep(&mut self, epoch: Epoch) -> Result<(), KernelError> {
-        let known = self.known()?.epoch.filter(|_| self.has_written);
-        let marks = match known {
-            Some(was) if was.is_upper() == epoch.is_upper() => return Ok(()),
+    /// Clears old epochs from conntrack marks, so that a reused epoch number cannot match an old connection.
+    ///
+    /// Before the epoch enters the lower or upper half of its range, clears the marks of that half. If there was no
+    /// table, or a previous agent wrote it, any mark may be old, so all are cleared.
+    fn clear_stale_marks(&mut self, epoch: Epoch) -> Result<(), KernelError> {
+        let previous = self.state()?.epoch.filter(|_| self.has_written);
+        let marks = match previous {
+            Some(old) if old.is_upper() == epoch.is_upper() => return Ok(()),
             Some(_) => Marks::HalfOf(epoch),
             None => Marks::All,
         };
@@ -313,40 +352,40 @@ impl Policy {
     }
 }
 
-impl Known {
-    fn of(found: &Found) -> Known {
-        Known { epoch: found.epoch, is_strange: found.is_strange }
+impl TableState {
+    fn of(found: &TableContents) -> TableState {
+        TableState { epoch: found.epoch, is_damaged: found.is_damaged }
     }
 }
 
-/// The epoch before one.
-fn before(epoch: Epoch) -> Epoch {
-    // Numbers begin with 1, and those that `Epoch::of` takes with 0.
+fn previous_epoch(epoch: Epoch) -> Epoch {
+    // `Epoch::number` counts from 1, but `Epoch::of` counts from 0.
     Epoch::of(u64::from(epoch.number()) + u64::from(Epoch::LAST.number()) - 2)
 }
 
-/// Whether a message is about the table of policies.
+/// Returns true if a message refers to the policy table. The table name is attribute 1 for every type of object.
 pub(super) fn is_ours(body: &[u8]) -> bool {
     wire::find(body, NFTA_TABLE_NAME).and_then(wire::text) == Some(TABLE)
 }
 
-fn unread(error: &KernelError) -> Refusals {
-    vec![(For::Table, garbled(error))]
+fn read_failure(error: &KernelError) -> Rejections {
+    vec![(Origin::Table, read_error(error))]
 }
 
-/// The answer to a step of a transaction that was refused.
-fn answer(step: usize, steps: &[&Step], refused: &Refusals) -> StepError {
-    let own = refused.iter().find(|(reason, _)| *reason == For::Step(step));
+/// Returns the error for one step of a rejected transaction: the step's own error, or else the error that aborted the
+/// transaction.
+fn step_error(step: usize, steps: &[&Step], refused: &Rejections) -> StepError {
+    let own = refused.iter().find(|(origin, _)| *origin == Origin::Step(step));
     match (own, refused.first()) {
         (Some((_, refused)), _) if refused.errno == libc::ENOENT => StepError::NoRuleset,
-        (Some((_, refused)), _) | (None, Some((For::Table | For::Kept, refused))) => {
-            about_table(TABLE, refused.clone())
+        (Some((_, refused)), _) | (None, Some((Origin::Table | Origin::ExistingRow, refused))) => {
+            table_error(TABLE, refused.clone())
         }
-        (None, Some((For::Step(other), refused))) => {
+        (None, Some((Origin::Step(other), refused))) => {
             let other = steps.get(*other).map(|step| step.to_string()).unwrap_or_default();
             let text = format!("no policy was changed, as this was refused: {other}: {}", refused.text);
             StepError::Kernel { errno: refused.errno, text }
         }
-        (None, None) => about_table(TABLE, Refused::from_errno(libc::EIO)),
+        (None, None) => table_error(TABLE, Refused::from_errno(libc::EIO)),
     }
 }

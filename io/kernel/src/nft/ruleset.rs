@@ -1,8 +1,9 @@
-//! Our ruleset in the kernel: written, told from what somebody made of it, and its elements.
+//! Maintains the ruleset, that is, the three `tartan` tables (bridge, arp and inet): writes their chains and sets,
+//! detects changes by other processes, and adds and removes set elements.
 //!
-//! Where the kernel can (since Linux 6.9), our tables are owned by the agent's socket, so that nobody else can change
-//! them, and persistent, so that they outlive the agent and are taken over by the next (`NFT_TABLE_F_OWNER`,
-//! `NFT_TABLE_F_PERSIST`).
+//! On Linux 6.9 and later, the tables are owned by the agent's socket (`NFT_TABLE_F_OWNER`), so that no other process
+//! can change them. They are also persistent (`NFT_TABLE_F_PERSIST`), so that they outlive the agent and the next agent
+//! can take them over.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,35 +22,35 @@ use super::{elements, foreign};
 use crate::wire::{self, Attributes};
 use crate::{Denied, KernelError, Refused};
 
-/// Owned and persistent.
+/// Flags of a table that only its owner can change, and that outlives the owner's socket.
 pub(super) const OWNED: u32 = NFT_TABLE_F_OWNER | NFT_TABLE_F_PERSIST;
 
-/// Keeps Tartan's ruleset in the kernel.
+/// Writes and reads the `tartan` tables.
 #[derive(Debug)]
 pub(crate) struct Ruleset {
     nft: Nftables,
     parts: Parts,
-    /// Whether plain packets are dropped that have to be encrypted.
+    /// True if the ruleset drops unencrypted packets that should have been encrypted.
     refuses_plain: bool,
-    /// Whether programs do what chains would do else.
-    by_programs: bool,
-    /// Docker's chains as they were left.
+    /// True if BPF programs guard routed pods and the node, in place of nftables chains.
+    uses_bpf: bool,
+    /// The state of Docker's chains after the ruleset was last written.
     docker: UserChains,
-    /// The current facts about the host.
+    /// The current host properties that the chains for Docker depend on.
     host: DockerHost,
-    /// The families whose `FORWARD` policy is to be set to DROP once Docker filters them.
-    owed_drops: BTreeSet<Family>,
-    /// The facts that the chains were last written for; None without Docker.
+    /// The address families whose `FORWARD` policy must be set to DROP once Docker filters them.
+    pending_drops: BTreeSet<Family>,
+    /// The value of `host` when the chains were last written, or `None` if Docker was absent.
     docker_host: Option<DockerHost>,
     tables: [Table; 3],
-    /// The flags of our tables, as far as the kernel takes them.
+    /// The table flags in use: [`OWNED`], or 0 if the kernel does not support ownership.
     flags: u32,
-    /// What the kernel said of the ruleset after this hand wrote it.
-    written: Option<u64>,
+    /// The fingerprint of the tables just after this process wrote them.
+    written_fingerprint: Option<u64>,
 }
 
-/// What was asked for with elements, and the answer to it.
-type Answer = Result<(), StepError>;
+/// The result of applying one step.
+type StepResult = Result<(), StepError>;
 
 impl Ruleset {
     pub(crate) fn open() -> Result<Ruleset, KernelError> {
@@ -58,49 +59,54 @@ impl Ruleset {
             nft: Nftables::open()?,
             parts,
             refuses_plain: false,
-            by_programs: false,
+            uses_bpf: false,
             docker: UserChains::default(),
             host: DockerHost::default(),
-            owed_drops: BTreeSet::new(),
+            pending_drops: BTreeSet::new(),
             docker_host: None,
             tables: ruleset(parts, false, false, None),
             flags: OWNED,
-            written: None,
+            written_fingerprint: None,
         })
     }
 
-    /// Has programs guard routed pods and the node, or chains again: the ruleset is to be written anew.
-    pub(crate) fn leave_to_programs(&mut self, by_programs: bool) {
-        self.by_programs = by_programs;
-        self.choose_tables();
-        self.written = None;
+    /// Selects whether BPF programs or nftables chains guard routed pods and the node. The ruleset must then be
+    /// rewritten.
+    pub(crate) fn leave_to_programs(&mut self, uses_bpf: bool) {
+        self.uses_bpf = uses_bpf;
+        self.rebuild_tables();
+        self.written_fingerprint = None;
     }
 
-    fn choose_tables(&mut self) {
-        self.tables = ruleset(self.parts, self.refuses_plain, self.by_programs, self.docker_host.as_ref());
+    fn rebuild_tables(&mut self) {
+        self.tables = ruleset(self.parts, self.refuses_plain, self.uses_bpf, self.docker_host.as_ref());
     }
 
-    /// Updates the facts about the host. Returns true if the ruleset may have to be written again.
+    /// Updates the host properties that the chains for Docker depend on. Returns true if the ruleset may need to be
+    /// rewritten.
     pub(crate) fn update_host(&mut self, update: impl FnOnce(&mut DockerHost)) -> bool {
         let before = self.host.clone();
         update(&mut self.host);
         self.host != before && self.docker.exist()
     }
 
-    /// Reads Docker's chains, and what the chains beside them depend on.
+    /// Reads the state of Docker's chains. If they exist, also returns the host properties that Tartan's chains depend
+    /// on.
     fn read_docker(&mut self) -> Result<(UserChains, Option<DockerHost>), KernelError> {
         let chains = UserChains::read(&mut self.nft)?;
         Ok((chains, chains.exist().then(|| self.host.clone())))
     }
 
-    /// Sets the policy of `FORWARD` to DROP in each owed family that Docker filters, and returns these. Docker sets it only
-    /// if it switches forwarding on itself (`setup_ip_forwarding.go`), and in these families the agent was first. The others are
-    /// remembered: the ruleset is not intact once Docker filters them.
-    pub(crate) fn settle_drops(&mut self, owed: BTreeSet<Family>) -> Vec<Family> {
-        self.owed_drops = owed;
+    /// Sets the `FORWARD` policy to DROP for each family in `pending` that Docker filters, and returns those families.
+    ///
+    /// Docker sets that policy only if it enables IP forwarding itself (`setup_ip_forwarding.go`). `pending` lists the
+    /// families for which the agent enabled forwarding first. Families that Docker does not filter yet are remembered,
+    /// and the ruleset is reported as not intact once Docker starts to filter them.
+    pub(crate) fn settle_drops(&mut self, pending: BTreeSet<Family>) -> Vec<Family> {
+        self.pending_drops = pending;
         let due = self.due_drops().unwrap_or_default();
         for family in &due {
-            self.owed_drops.remove(family);
+            self.pending_drops.remove(family);
             match docker::drop_by_default(&mut self.nft, *family) {
                 Ok(()) => tracing::info!(
                     "set the {family} policy of FORWARD to DROP, as Docker does if it starts first"
@@ -115,8 +121,8 @@ impl Ruleset {
 
     fn due_drops(&mut self) -> Result<Vec<Family>, KernelError> {
         let mut due = Vec::new();
-        for family in &self.owed_drops {
-            due.extend(docker::filters(&mut self.nft, *family)?.then_some(*family));
+        for family in &self.pending_drops {
+            due.extend(docker::is_filtering(&mut self.nft, *family)?.then_some(*family));
         }
         Ok(due)
     }
@@ -125,22 +131,22 @@ impl Ruleset {
         self.flags = 0;
     }
 
-    /// The address that notices of this hand's own changes bear.
+    /// Returns the netlink port ID that notifications about this socket's own changes carry.
     pub(crate) fn port(&self) -> u32 {
-        self.nft.port()
+        self.nft.port_id()
     }
 
-    /// The ruleset, if there is anything of it, and its elements.
+    /// Reads the ruleset and its set elements as rows. Returns no rows if none of the tables exists.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if nftables cannot be read.
     pub(crate) fn read(&mut self) -> Result<Vec<Row>, KernelError> {
-        let Some(seen) = self.look()? else { return Ok(Vec::new()) };
-        let intact = self.written == Some(seen)
+        let Some(seen) = self.fingerprint()? else { return Ok(Vec::new()) };
+        let intact = self.written_fingerprint == Some(seen)
             && self.read_docker()? == (self.docker, self.docker_host.clone())
             && self.due_drops()?.is_empty();
         let (parts, refuses_plain) =
-            if intact { (self.parts, self.refuses_plain) } else { self.found_parts()? };
+            if intact { (self.parts, self.refuses_plain) } else { self.read_parts()? };
         let ruleset = Row::Ruleset(tartan_dataplane::Ruleset { intact, parts: Some(parts), refuses_plain });
         let elements = self.elements()?.into_iter().map(Row::Element);
         Ok([ruleset].into_iter().chain(elements).collect())
@@ -150,29 +156,37 @@ impl Ruleset {
         let mut all = Vec::new();
         for (family, sets) in TableFamily::ALL.map(|family| (family, self.sets(family))) {
             for set in sets {
-                let found = self.nft.dump(NFT_MSG_GETSETELEM, family, &elements::of_set(set), |body| {
-                    let (_, list) = elements::listed(body)?;
-                    Some(list.filter_map(|bytes| elements::element(family, set, bytes)).collect::<Vec<_>>())
-                })?;
+                let found =
+                    self.nft.dump(NFT_MSG_GETSETELEM, family, &elements::dump_request(set), |body| {
+                        let (_, list) = elements::parse_list(body)?;
+                        Some(
+                            list.filter_map(|bytes| elements::element(family, set, bytes))
+                                .collect::<Vec<_>>(),
+                        )
+                    })?;
                 all.extend(found.into_iter().flatten());
             }
         }
         Ok(all)
     }
 
-    /// What was refused, by interface and reason.
+    /// Returns the counters of dropped packets, per interface and reason.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if nftables cannot be read.
     pub(crate) fn denied(&mut self) -> Result<Vec<Denied>, KernelError> {
         let mut all = Vec::new();
         for family in TableFamily::ALL {
             for reason in reasons(family) {
-                let lists =
-                    self.nft.dump(NFT_MSG_GETSETELEM, family, &elements::of_set(reason.set()), |body| {
-                        let (_, list) = elements::listed(body)?;
-                        Some(list.filter_map(elements::counted).collect::<Vec<_>>())
-                    })?;
+                let lists = self.nft.dump(
+                    NFT_MSG_GETSETELEM,
+                    family,
+                    &elements::dump_request(reason.set()),
+                    |body| {
+                        let (_, list) = elements::parse_list(body)?;
+                        Some(list.filter_map(elements::decode_counter).collect::<Vec<_>>())
+                    },
+                )?;
                 all.extend(lists.into_iter().flatten().map(|(interface, packets, bytes)| Denied {
                     interface,
                     reason: *reason,
@@ -184,61 +198,62 @@ impl Ruleset {
         Ok(all)
     }
 
-    /// What others have for forwarded packets.
+    /// Returns the chains of other programs that can filter forwarded packets.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if nftables cannot be read.
     pub(crate) fn foreign(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
         foreign::read(&mut self.nft)
     }
 
-    /// Takes steps on the ruleset and its elements, in one transaction if the kernel takes them all.
-    pub(crate) fn apply(&mut self, steps: &[Step]) -> Vec<Answer> {
+    /// Applies steps to the ruleset and its set elements, and returns one result per step. Tries a single transaction
+    /// first; if that fails, writes the ruleset and the elements separately.
+    pub(crate) fn apply(&mut self, steps: &[Step]) -> Vec<StepResult> {
         if steps.iter().any(|step| matches!(step, Step::Remove { row: Row::Ruleset(_) })) {
-            // Elements go with it.
+            // Deleting the tables also deletes their elements.
             return vec![self.remove(); steps.len()];
         }
         let wanted = steps.iter().find_map(written_ruleset);
         let writes = wanted.is_some();
         let mut batch = Batch::default();
         if let Some(ruleset) = wanted {
-            if let Err(error) = self.choose(ruleset) {
-                return vec![Err(explain(garbled(&error))); steps.len()];
+            if let Err(error) = self.configure(ruleset) {
+                return vec![Err(step_error(read_error(&error))); steps.len()];
             }
-            self.write_in(&mut batch, self.flags);
+            self.append_update(&mut batch, self.flags);
         }
-        for put in [false, true] {
-            let elements = steps.iter().filter_map(element_of).filter(|(puts, _)| *puts == put);
-            elements::write(&mut batch, put, &elements.map(|(_, element)| element).collect::<Vec<_>>());
+        for add in [false, true] {
+            let elements = steps.iter().filter_map(element_of).filter(|(adds, _)| *adds == add);
+            elements::write(&mut batch, add, &elements.map(|(_, element)| element).collect::<Vec<_>>());
         }
-        let whole = self.nft.commit(&batch);
-        let answers = if whole.is_ok() && (!writes || self.take_note()) {
+        let committed = self.nft.commit(&batch);
+        let results = if committed.is_ok() && (!writes || self.record_fingerprint()) {
             vec![Ok(()); steps.len()]
         } else {
             let ruleset = if writes { self.write() } else { Ok(()) };
-            self.each_element(steps, &ruleset)
+            self.apply_elements_separately(steps, &ruleset)
         };
         if writes {
-            // By itself: what Docker's table refuses must not keep ours from being written.
+            // Use a separate transaction, so that an error in Docker's table cannot block Tartan's tables.
             self.docker = self.docker.accept_pods(&mut self.nft);
         }
-        answers
+        results
     }
 
-    /// What is not said to be needed or not stays as it is.
-    fn choose(&mut self, wanted: &tartan_dataplane::Ruleset) -> Result<(), KernelError> {
+    /// Builds the desired tables. If `wanted` does not specify the optional parts, keeps those that are in the kernel.
+    fn configure(&mut self, wanted: &tartan_dataplane::Ruleset) -> Result<(), KernelError> {
         let (parts, refuses_plain) = match wanted.parts {
             Some(parts) => (parts, false),
-            None => self.found_parts()?,
+            None => self.read_parts()?,
         };
         (self.parts, self.refuses_plain) = (parts, refuses_plain || wanted.refuses_plain);
         (self.docker, self.docker_host) = self.read_docker()?;
-        self.choose_tables();
+        self.rebuild_tables();
         Ok(())
     }
 
-    /// The parts that are in the kernel, and whether it drops plain packets.
-    fn found_parts(&mut self) -> Result<(Parts, bool), KernelError> {
+    /// Returns which optional parts of the ruleset are in the kernel, and whether it drops unencrypted packets.
+    fn read_parts(&mut self) -> Result<(Parts, bool), KernelError> {
         let chains = self.chains(TableFamily::Inet)?;
         let names = || chains.iter().map(String::as_str);
         Ok((parts_of(names()), refuses_plain(names())))
@@ -246,26 +261,26 @@ impl Ruleset {
 
     fn chains(&mut self, family: TableFamily) -> Result<Vec<String>, KernelError> {
         let name = |body: &[u8]| {
-            ours(body).and_then(|()| Some(wire::text(wire::find(body, NFTA_CHAIN_NAME)?)?.to_owned()))
+            if_ours(body).and_then(|()| Some(wire::text(wire::find(body, NFTA_CHAIN_NAME)?)?.to_owned()))
         };
         self.nft.dump(NFT_MSG_GETCHAIN, family, &in_table(), name)
     }
 
-    fn remove(&mut self) -> Answer {
+    fn remove(&mut self) -> StepResult {
         let mut batch = Batch::default();
-        for family in self.tables().map_err(|error| explain(garbled(&error)))? {
+        for family in self.tables().map_err(|error| step_error(read_error(&error)))? {
             batch.delete_table(family, TABLE);
         }
-        self.written = None;
+        self.written_fingerprint = None;
         let rules = Family::ALL.map(|family| docker::remove(&mut self.nft, family));
-        let tables = self.nft.commit(&batch).map_err(first);
-        rules.into_iter().fold(tables, Result::and).map_err(refusal)
+        let tables = self.nft.commit(&batch).map_err(first_error);
+        rules.into_iter().fold(tables, Result::and).map_err(ruleset_error)
     }
 
-    /// Messages that write the tables. Chains of parts that are not needed any more go.
-    fn write_in(&mut self, batch: &mut Batch, flags: u32) {
+    /// Appends messages that update the tables in place and delete the chains that are no longer needed.
+    fn append_update(&mut self, batch: &mut Batch, flags: u32) {
         for family in TableFamily::ALL {
-            // What cannot be told is found once it is written.
+            // If this dump fails, leftover chains are detected by the check after the write.
             let found = self.chains(family).unwrap_or_default();
             let Some(table) = self.tables.iter().find(|table| table.family == family) else { continue };
             batch.add_table(family, TABLE, flags);
@@ -277,24 +292,25 @@ impl Ruleset {
         }
     }
 
-    /// The same into tables that are made.
-    fn write_anew_in(&self, batch: &mut Batch, flags: u32) {
+    /// Appends messages that create the tables from scratch.
+    fn append_creation(&self, batch: &mut Batch, flags: u32) {
         for table in &self.tables {
             batch.add_table(table.family, TABLE, flags);
             batch.fill_table(table);
         }
     }
 
-    /// Writes the tables by themselves. Where they cannot be changed in place, or hold more than ours, they are made anew
-    /// with the elements that they have; where they cannot be owned, which no kernel before 6.9 lets, they are ordinary.
-    fn write(&mut self) -> Answer {
+    /// Writes the tables in a transaction of their own. Tables that cannot be updated in place, or that contain unknown
+    /// objects, are recreated with their current elements. If the kernel does not support owned, persistent tables
+    /// (before Linux 6.9), falls back to ordinary tables.
+    fn write(&mut self) -> StepResult {
         let mut last = Refused::from_errno(libc::EBUSY);
-        let most = self.flags;
-        for flags in [OWNED, 0].into_iter().filter(|flags| flags & !most == 0) {
-            for anew in [false, true] {
-                match self.try_write(flags, anew) {
+        let preferred = self.flags;
+        for flags in [OWNED, 0].into_iter().filter(|flags| flags & !preferred == 0) {
+            for recreate in [false, true] {
+                match self.try_write(flags, recreate) {
                     Ok(true) => {
-                        if flags != most {
+                        if flags != preferred {
                             tracing::info!(
                                 "this kernel does not let our nftables be owned; others can change them"
                             );
@@ -303,60 +319,62 @@ impl Ruleset {
                         return Ok(());
                     }
                     Ok(false) => {}
-                    Err(refused) if is_about_the_tables(refused.errno) => last = refused,
-                    Err(refused) => return Err(refusal(refused)),
+                    Err(refused) if is_table_conflict(refused.errno) => last = refused,
+                    Err(refused) => return Err(ruleset_error(refused)),
                 }
             }
         }
-        Err(refusal(last))
+        Err(ruleset_error(last))
     }
 
-    /// False if there is more in the tables than what was written.
-    fn try_write(&mut self, flags: u32, anew: bool) -> Result<bool, Refused> {
+    /// Makes one attempt to write the tables. Returns false if they contain unknown sets or chains afterwards.
+    fn try_write(&mut self, flags: u32, recreate: bool) -> Result<bool, Refused> {
         let mut batch = Batch::default();
         let mut kept = Vec::new();
-        if anew {
-            kept = self.elements().map_err(|error| garbled(&error))?;
-            for family in self.tables().map_err(|error| garbled(&error))? {
+        if recreate {
+            kept = self.elements().map_err(|error| read_error(&error))?;
+            for family in self.tables().map_err(|error| read_error(&error))? {
                 batch.delete_table(family, TABLE);
             }
         }
-        if anew {
-            self.write_anew_in(&mut batch, flags);
+        if recreate {
+            self.append_creation(&mut batch, flags);
         } else {
-            self.write_in(&mut batch, flags);
+            self.append_update(&mut batch, flags);
         }
         elements::write(&mut batch, true, &kept.iter().collect::<Vec<_>>());
-        self.nft.commit(&batch).map_err(first)?;
-        Ok(self.take_note())
+        self.nft.commit(&batch).map_err(first_error)?;
+        Ok(self.record_fingerprint())
     }
 
-    /// Keeps what the kernel says of the ruleset as it was just written; false if it holds more than that.
-    fn take_note(&mut self) -> bool {
+    /// Records the fingerprint of the tables that were just written. Returns false if they contain unknown sets or
+    /// chains.
+    fn record_fingerprint(&mut self) -> bool {
         let names = |table: &Table| (table.sets.len(), table.chains.len());
         let wanted: Vec<(usize, usize)> = self.tables.iter().map(names).collect();
         let found: Result<Vec<(usize, usize)>, KernelError> = TableFamily::ALL
             .into_iter()
             .map(|family| {
-                let sets = self.nft.dump(NFT_MSG_GETSET, family, &in_table(), ours)?.len();
-                Ok((sets, self.nft.dump(NFT_MSG_GETCHAIN, family, &in_table(), ours)?.len()))
+                let sets = self.nft.dump(NFT_MSG_GETSET, family, &in_table(), if_ours)?.len();
+                Ok((sets, self.nft.dump(NFT_MSG_GETCHAIN, family, &in_table(), if_ours)?.len()))
             })
             .collect();
-        self.written = self.look().ok().flatten();
-        found.is_ok_and(|found| found == wanted) && self.written.is_some()
+        self.written_fingerprint = self.fingerprint().ok().flatten();
+        found.is_ok_and(|found| found == wanted) && self.written_fingerprint.is_some()
     }
 
-    /// The elements without those that are refused, so that one does not stop the others.
-    fn each_element(&mut self, steps: &[Step], ruleset: &Answer) -> Vec<Answer> {
-        let mut answers: Vec<Answer> =
+    /// Applies the element steps with one message each, and retries without those that the kernel rejects, so that one
+    /// bad element does not block the others.
+    fn apply_elements_separately(&mut self, steps: &[Step], ruleset: &StepResult) -> Vec<StepResult> {
+        let mut results: Vec<StepResult> =
             steps.iter().map(|step| if writes_ruleset(step) { ruleset.clone() } else { Ok(()) }).collect();
         loop {
             let mut batch = Batch::default();
             let mut positions = Vec::new();
             for (number, step) in steps.iter().enumerate() {
-                let Some((put, element)) = element_of(step) else { continue };
-                if answers.get(number).is_some_and(Result::is_ok) {
-                    positions.extend(elements::write_some(&mut batch, put, &[element]).map(|_| number));
+                let Some((add, element)) = element_of(step) else { continue };
+                if results.get(number).is_some_and(Result::is_ok) {
+                    positions.extend(elements::write_message(&mut batch, add, &[element]).map(|_| number));
                 }
             }
             let Err(refused) = self.nft.commit(&batch) else { break };
@@ -367,8 +385,8 @@ impl Ruleset {
                     None => positions.clone(),
                 };
                 for number in numbers {
-                    if let Some(answer) = answers.get_mut(number).filter(|answer| answer.is_ok()) {
-                        *answer = Err(explain(reason.clone()));
+                    if let Some(result) = results.get_mut(number).filter(|result| result.is_ok()) {
+                        *result = Err(step_error(reason.clone()));
                         dropped += 1;
                     }
                 }
@@ -377,45 +395,46 @@ impl Ruleset {
                 break;
             }
         }
-        answers.into_iter().zip(steps).map(|(answer, step)| absent_is_gone(answer, step)).collect()
+        results.into_iter().zip(steps).map(|(result, step)| ignore_missing_on_remove(result, step)).collect()
     }
 
-    /// The families in which a table of our name is there.
+    /// Returns the address families in which a `tartan` table exists.
     fn tables(&mut self) -> Result<Vec<TableFamily>, KernelError> {
-        let mut there = Vec::new();
+        let mut existing = Vec::new();
         for family in TableFamily::ALL {
-            let found = self.nft.dump(NFT_MSG_GETTABLE, family, &Attributes::default(), ours)?;
-            there.extend((!found.is_empty()).then_some(family));
+            let found = self.nft.dump(NFT_MSG_GETTABLE, family, &Attributes::default(), if_ours)?;
+            existing.extend((!found.is_empty()).then_some(family));
         }
-        Ok(there)
+        Ok(existing)
     }
 
-    /// A number for all that is constant in the tables as the kernel tells of it; None if there is no table of ours.
-    fn look(&mut self) -> Result<Option<u64>, KernelError> {
-        /// What is told of a thing beside what it is: its handle and how many use it.
-        const CHAIN: [u16; 5] =
+    /// Hashes the tables, chains, rules and set definitions as the kernel reports them, without the set elements.
+    /// Returns `None` if no `tartan` table exists.
+    fn fingerprint(&mut self) -> Result<Option<u64>, KernelError> {
+        // The attributes that define each object. Handles and use counts are left out.
+        const CHAIN_ATTRIBUTES: [u16; 5] =
             [NFTA_CHAIN_TABLE, NFTA_CHAIN_NAME, NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE];
-        const RULE: [u16; 3] = [NFTA_RULE_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS];
-        const SET: [u16; 5] =
+        const RULE_ATTRIBUTES: [u16; 3] = [NFTA_RULE_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS];
+        const SET_ATTRIBUTES: [u16; 5] =
             [NFTA_SET_NAME, NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_TIMEOUT];
-        const OF_TABLE: [u16; 3] = [NFTA_TABLE_NAME, NFTA_TABLE_FLAGS, NFTA_TABLE_OWNER];
-        let there = self.tables()?;
-        if there.is_empty() {
+        const TABLE_ATTRIBUTES: [u16; 3] = [NFTA_TABLE_NAME, NFTA_TABLE_FLAGS, NFTA_TABLE_OWNER];
+        let existing = self.tables()?;
+        if existing.is_empty() {
             return Ok(None);
         }
         let mut hasher = DefaultHasher::new();
         for family in TableFamily::ALL {
             let parts: [(u8, &[u16], Attributes); 4] = [
-                (NFT_MSG_GETTABLE, &OF_TABLE, Attributes::default()),
-                (NFT_MSG_GETCHAIN, &CHAIN, in_table()),
-                (NFT_MSG_GETRULE, &RULE, in_table()),
-                (NFT_MSG_GETSET, &SET, in_table()),
+                (NFT_MSG_GETTABLE, &TABLE_ATTRIBUTES, Attributes::default()),
+                (NFT_MSG_GETCHAIN, &CHAIN_ATTRIBUTES, in_table()),
+                (NFT_MSG_GETRULE, &RULE_ATTRIBUTES, in_table()),
+                (NFT_MSG_GETSET, &SET_ATTRIBUTES, in_table()),
             ];
             for (kind, attributes, table) in parts {
-                let mut found = self
-                    .nft
-                    .dump(kind, family, &table, |body| ours(body).map(|_| essence(body, attributes)))?;
-                // Rules are in their order; the kernel promises none for the others.
+                let mut found = self.nft.dump(kind, family, &table, |body| {
+                    if_ours(body).map(|_| select_attributes(body, attributes))
+                })?;
+                // The kernel dumps rules in order, but guarantees no order for the other objects.
                 if kind != NFT_MSG_GETRULE {
                     found.sort();
                 }
@@ -425,7 +444,7 @@ impl Ruleset {
         Ok(Some(hasher.finish()))
     }
 
-    /// The sets of a table that we put elements in.
+    /// Returns the sets whose elements the agent manages. Counter sets are excluded, because packets fill them.
     fn sets(&self, family: TableFamily) -> Vec<&'static str> {
         let tables = self.tables.iter().filter(|table| table.family == family);
         tables
@@ -440,12 +459,12 @@ fn in_table() -> Attributes {
     Attributes::default().text(NFTA_TABLE_NAME, TABLE)
 }
 
-fn ours(body: &[u8]) -> Option<()> {
+fn if_ours(body: &[u8]) -> Option<()> {
     elements::is_ours(body).then_some(())
 }
 
-/// Some attributes of a message, one behind the other.
-fn essence(body: &[u8], wanted: &[u16]) -> Vec<(u16, Vec<u8>)> {
+/// Returns the attributes of a message whose types are in `wanted`.
+fn select_attributes(body: &[u8], wanted: &[u16]) -> Vec<(u16, Vec<u8>)> {
     let wanted = wire::attributes(body).filter(|(kind, _)| wanted.contains(kind));
     wanted.map(|(kind, value)| (kind, value.to_vec())).collect()
 }
@@ -461,7 +480,7 @@ fn written_ruleset(step: &Step) -> Option<&tartan_dataplane::Ruleset> {
     }
 }
 
-/// The element that a step puts in or takes out.
+/// Returns the set element that a step changes, with true if the step adds it and false if the step removes it.
 fn element_of(step: &Step) -> Option<(bool, &Element)> {
     match step {
         Step::Create { row: Row::Element(element) } | Step::Change { to: Row::Element(element), .. } => {
@@ -472,38 +491,38 @@ fn element_of(step: &Step) -> Option<(bool, &Element)> {
     }
 }
 
-/// What is not there need not be taken away.
-fn absent_is_gone(answer: Answer, step: &Step) -> Answer {
-    match answer {
+/// Treats the removal of an object that does not exist as a success.
+fn ignore_missing_on_remove(result: StepResult, step: &Step) -> StepResult {
+    match result {
         Err(StepError::NoRuleset) if matches!(step, Step::Remove { .. }) => Ok(()),
-        answer => answer,
+        result => result,
     }
 }
 
-fn explain(refused: Refused) -> StepError {
+fn step_error(refused: Refused) -> StepError {
     match refused.errno {
         libc::ENOENT => StepError::NoRuleset,
         errno => StepError::Kernel { errno, text: refused.text },
     }
 }
 
-/// The first of the refusals of a batch.
-pub(super) fn first(refused: Vec<(usize, Refused)>) -> Refused {
+/// Returns the first error of a rejected batch.
+pub(super) fn first_error(refused: Vec<(usize, Refused)>) -> Refused {
     refused.into_iter().next().map_or_else(|| Refused::from_errno(libc::EIO), |(_, reason)| reason)
 }
 
-/// Whether a refusal means that the tables as they are cannot become what they should be; others pass, or are somebody's
-/// right.
-pub(super) fn is_about_the_tables(errno: i32) -> bool {
+/// Returns true if an error means that the existing tables conflict with the desired ones, so that recreating them may
+/// help. Other errors are transient, or mean that another process owns the tables.
+pub(super) fn is_table_conflict(errno: i32) -> bool {
     matches!(errno, libc::EEXIST | libc::EINVAL | libc::EOPNOTSUPP | libc::ENOENT | libc::EBUSY)
 }
 
-fn refusal(refused: Refused) -> StepError {
-    about_table(TABLE, refused)
+fn ruleset_error(refused: Refused) -> StepError {
+    table_error(TABLE, refused)
 }
 
-/// Why a table cannot be written.
-pub(super) fn about_table(table: &str, refused: Refused) -> StepError {
+/// Converts the kernel's error for a table into a message for the user.
+pub(super) fn table_error(table: &str, refused: Refused) -> StepError {
     let text = match refused.errno {
         libc::EPERM => format!("another process owns table {table}: is there a second agent?"),
         libc::EBUSY => format!("somebody else changes table {table} at the same time"),
@@ -512,6 +531,6 @@ pub(super) fn about_table(table: &str, refused: Refused) -> StepError {
     StepError::Kernel { errno: refused.errno, text }
 }
 
-pub(super) fn garbled(error: &KernelError) -> Refused {
+pub(super) fn read_error(error: &KernelError) -> Refused {
     Refused { errno: libc::EIO, text: error.to_string() }
 }

@@ -1,4 +1,4 @@
-//! The socket: a batch is one transaction, taken whole or not at all.
+//! The netlink socket to nf_tables: commits batches as atomic transactions, and dumps tables, chains, rules and sets.
 
 use std::io;
 
@@ -13,15 +13,15 @@ use crate::rtnl::{self, DATAGRAM, Message, Messages, outcome};
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused};
 
-/// Room for a batch: 10,000 elements are about 1 MB.
-const SEND: usize = 64 << 20;
-/// Room for the answers to a batch: the refusals of about 20,000 messages.
-const RECEIVE: usize = 8 << 20;
-/// A dump that the kernel says was torn is taken anew, up to this often.
-const DUMPS: usize = 20;
+/// Size of the send buffer, which must hold a whole batch. 10,000 set elements take about 1 MB.
+const SEND_BUFFER_SIZE: usize = 64 << 20;
+/// Size of the receive buffer. It holds the error replies for about 20,000 messages of a batch.
+const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
+const MAX_DUMP_ATTEMPTS: usize = 20;
 
-/// A connection to nf_tables. It stays in the network namespace that it was opened in, and tables that it owns are
-/// nobody's once it is closed.
+/// A netlink socket to nf_tables. It stays in the network namespace in which it was opened. Closing it releases the
+/// ownership of its tables (`NFT_TABLE_F_OWNER`).
 #[derive(Debug)]
 pub struct Nftables {
     socket: Socket,
@@ -29,15 +29,15 @@ pub struct Nftables {
     buffer: Vec<u8>,
 }
 
-/// Changes that are made all together, or not at all.
+/// A list of nftables changes that the kernel applies atomically.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
-    /// Each with its type, the number of its family, and its flags.
+    /// The type, address family (`NFPROTO_*`), netlink flags and attributes of each message.
     messages: Vec<(u8, u8, u16, Attributes)>,
 }
 
 impl Batch {
-    /// Adds a message; gives its position.
+    /// Appends a message and returns its position in the batch.
     pub(super) fn push(
         &mut self,
         kind: u8,
@@ -45,78 +45,80 @@ impl Batch {
         flags: u16,
         attributes: Attributes,
     ) -> usize {
-        self.push_number(kind, number(family), flags, attributes)
+        self.push_nfproto(kind, nfproto(family), flags, attributes)
     }
 
-    /// The same for any family, by its number.
-    pub(super) fn push_number(&mut self, kind: u8, family: u8, flags: u16, attributes: Attributes) -> usize {
+    /// Appends a message for any address family, given as an `NFPROTO_*` number, and returns its position.
+    pub(super) fn push_nfproto(&mut self, kind: u8, family: u8, flags: u16, attributes: Attributes) -> usize {
         self.messages.push((kind, family, flags, attributes));
         self.messages.len() - 1
     }
 
-    /// Whether there is nothing to do.
+    /// Returns true if the batch has no messages.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }
 }
 
 impl Nftables {
-    /// Opens a connection to the calling thread's network namespace.
+    /// Opens a socket in the calling thread's network namespace.
     ///
     /// # Errors
-    /// When the kernel has no netfilter netlink.
+    /// Fails if the kernel does not support netfilter netlink.
     pub fn open() -> Result<Nftables, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
-        setsockopt(&socket, sockopt::SndBufForce, &SEND).map_err(failed)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE).map_err(failed)?;
+        setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_SIZE).map_err(failed)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
         Ok(Nftables { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
     }
 
-    /// The address of this socket, which notices of its own changes bear.
-    pub(super) fn port(&self) -> u32 {
+    /// Returns the socket's netlink port ID. Notifications about changes made through this socket carry that ID.
+    pub(super) fn port_id(&self) -> u32 {
         let mut address = netlink_sys::SocketAddr::new(0, 0);
         self.socket.get_address(&mut address).map_or(0, |()| address.port_number())
     }
 
-    /// Takes a batch.
+    /// Commits a batch as one transaction.
     ///
     /// # Errors
-    /// What the kernel refused, by the position of the message; nothing is changed then. Position `usize::MAX` is the
-    /// whole batch.
+    /// Returns the position and the error of each message that the kernel rejected, in which case nothing was changed.
+    /// Position `usize::MAX` means that the batch failed as a whole.
     pub fn commit(&mut self, batch: &Batch) -> Result<(), Vec<(usize, Refused)>> {
         if batch.is_empty() {
             return Ok(());
         }
-        let whole = |error: &io::Error| vec![(usize::MAX, Refused::from_io(error))];
+        let batch_error = |error: &io::Error| vec![(usize::MAX, Refused::from_io(error))];
         let begin = self.sequence.wrapping_add(1);
-        let bytes = self.write(batch);
-        self.socket.send(&bytes, 0).map_err(|error| whole(&error))?;
+        let bytes = self.encode_batch(batch);
+        self.socket.send(&bytes, 0).map_err(|error| batch_error(&error))?;
         let mut refused = Vec::new();
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(|error| whole(&error))?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(|error| batch_error(&error))?;
             for message in Messages(&self.buffer).filter(|message| message.kind == NLMSG_ERROR) {
-                // The beginning, the messages, the end. What is left of a batch that was given up has other numbers.
-                let number = message.sequence.wrapping_sub(begin) as usize;
-                if number > batch.messages.len() + 1 {
+                // Offset 0 is the batch's begin marker, followed by its messages and the end marker. Other sequence
+                // numbers are leftover replies to an earlier, abandoned batch.
+                let offset = message.sequence.wrapping_sub(begin) as usize;
+                if offset > batch.messages.len() + 1 {
                     continue;
                 }
-                match (number.checked_sub(1), outcome(&message)) {
-                    // Nothing of the batch was looked at.
+                match (offset.checked_sub(1), outcome(&message)) {
+                    // The kernel rejected the begin marker, so it processed none of the messages.
                     (None, Err(reason)) => return Err(vec![(usize::MAX, reason)]),
                     (Some(position), Err(reason)) => refused.push((position, reason)),
                     (_, Ok(())) => {}
                 }
-                if number == batch.messages.len() {
+                if offset == batch.messages.len() {
                     return if refused.is_empty() { Ok(()) } else { Err(refused) };
                 }
             }
         }
     }
 
-    /// Begin, the messages, end. The last message is acknowledged; of the others only refusals are told.
-    fn write(&mut self, batch: &Batch) -> Vec<u8> {
+    /// Serializes a batch between its begin and end markers. Only the last message requests an acknowledgement; the
+    /// kernel replies to the others only if it rejects them.
+    fn encode_batch(&mut self, batch: &Batch) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.append(
             &mut bytes,
@@ -129,7 +131,7 @@ impl Nftables {
         for (position, (kind, family, flags, attributes)) in batch.messages.iter().enumerate() {
             let last = position + 1 == batch.messages.len();
             let flags = flags | if last { NLM_F_ACK } else { 0 };
-            self.append(&mut bytes, subsystem(*kind), flags, *family, 0, attributes);
+            self.append(&mut bytes, nftables_message_type(*kind), flags, *family, 0, attributes);
         }
         self.append(
             &mut bytes,
@@ -142,10 +144,11 @@ impl Nftables {
         bytes
     }
 
-    /// Hands over everything of a kind, in whole; a table that is not there has nothing.
+    /// Dumps all objects of one type as a consistent snapshot, and parses each with `read`. A table that does not exist
+    /// yields an empty list.
     ///
     /// # Errors
-    /// When the kernel refuses, or changes too fast for a whole picture.
+    /// Fails if the kernel rejects the request, or if concurrent changes interrupt every attempt.
     pub(super) fn dump<T>(
         &mut self,
         kind: u8,
@@ -153,42 +156,48 @@ impl Nftables {
         attributes: &Attributes,
         read: impl FnMut(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>, KernelError> {
-        self.dump_number(kind, number(family), attributes, usize::MAX, read)
+        self.dump_nfproto(kind, nfproto(family), attributes, usize::MAX, read)
     }
 
-    /// The same for any family, by its number. What comes behind one more than `most` is not looked at.
+    /// Dumps objects of any address family, given as an `NFPROTO_*` number. Stops parsing after `limit + 1` results, so
+    /// that the caller can detect that the limit was exceeded.
     ///
     /// # Errors
-    /// As [`Nftables::dump`].
-    pub(super) fn dump_number<T>(
+    /// See [`Nftables::dump`].
+    pub(super) fn dump_nfproto<T>(
         &mut self,
         kind: u8,
         family: u8,
         attributes: &Attributes,
-        most: usize,
+        limit: usize,
         mut read: impl FnMut(&[u8]) -> Option<T>,
     ) -> Result<Vec<T>, KernelError> {
-        for _ in 0..DUMPS {
-            if let Some(found) = self.ask(kind, NLM_F_DUMP, family, attributes, most, &mut read)? {
+        for _ in 0..MAX_DUMP_ATTEMPTS {
+            if let Some(found) = self.query(kind, NLM_F_DUMP, family, attributes, limit, &mut read)? {
                 return Ok(found);
             }
         }
         Err(KernelError::Restless)
     }
 
-    /// Whether there is an object of these names, in a family by its number.
+    /// Returns true if the object that `attributes` name exists. `family` is an `NFPROTO_*` number.
     ///
     /// # Errors
-    /// When the kernel refuses.
-    pub(super) fn has(&mut self, kind: u8, family: u8, attributes: &Attributes) -> Result<bool, KernelError> {
-        let found = self.ask(kind, NLM_F_ACK, family, attributes, usize::MAX, &mut |_| Some(()))?;
+    /// Fails if the kernel rejects the request.
+    pub(super) fn exists(
+        &mut self,
+        kind: u8,
+        family: u8,
+        attributes: &Attributes,
+    ) -> Result<bool, KernelError> {
+        let found = self.query(kind, NLM_F_ACK, family, attributes, usize::MAX, &mut |_| Some(()))?;
         Ok(found.is_some_and(|found| !found.is_empty()))
     }
 
-    /// The names of a family's tables, whosever they are.
+    /// Returns the names of all tables in an address family, including those of other programs.
     ///
     /// # Errors
-    /// When the kernel cannot be read.
+    /// Fails if the tables cannot be dumped.
     pub fn tables(&mut self, family: TableFamily) -> Result<Vec<String>, KernelError> {
         self.dump(NFT_MSG_GETTABLE, family, &Attributes::default(), |body| {
             let name = wire::find(body, NFTA_TABLE_NAME)?;
@@ -196,27 +205,29 @@ impl Nftables {
         })
     }
 
-    /// Asks for all objects (NLM_F_DUMP), or for one (NLM_F_ACK), and takes in the answer. None if it changed meanwhile.
-    fn ask<T>(
+    /// Requests all objects (`NLM_F_DUMP`) or a single one (`NLM_F_ACK`), and collects the replies. Returns `None` if a
+    /// concurrent change interrupted the dump.
+    fn query<T>(
         &mut self,
         kind: u8,
         flags: u16,
         family: u8,
         attributes: &Attributes,
-        most: usize,
+        limit: usize,
         read: &mut impl FnMut(&[u8]) -> Option<T>,
     ) -> Result<Option<Vec<T>>, KernelError> {
         let mut bytes = Vec::new();
-        self.append(&mut bytes, subsystem(kind), flags, family, 0, attributes);
+        self.append(&mut bytes, nftables_message_type(kind), flags, family, 0, attributes);
         self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
-        let (mut found, mut torn) = (Vec::new(), false);
+        let (mut found, mut interrupted) = (Vec::new(), false);
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
             for message in Messages(&self.buffer).filter(|message| message.sequence == self.sequence) {
-                torn |= message.flags & NLM_F_DUMP_INTR != 0;
+                interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if !matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
-                    // The kernel tells the rest in any case, and takes no other question before.
-                    if found.len() <= most {
+                    // Keep receiving past the limit: the kernel accepts no new dump until this one has been read to its
+                    // end.
+                    if found.len() <= limit {
                         found.extend(body(&message).and_then(&mut *read));
                     }
                     continue;
@@ -226,7 +237,7 @@ impl Nftables {
                     Err(source) if source.errno != libc::ENOENT => {
                         Err(KernelError::Refused { action: "dump", object: "nftables".into(), source })
                     }
-                    _ => Ok((!torn).then_some(found)),
+                    _ => Ok((!interrupted).then_some(found)),
                 };
             }
         }
@@ -246,29 +257,29 @@ impl Nftables {
     }
 }
 
-/// A message's type, if it is one of nf_tables.
+/// Returns the `NFT_MSG_*` type of a message, or `None` if the message is not from nf_tables.
 pub(super) fn kind_of(message: &Message<'_>) -> Option<u8> {
     let [kind, subsystem] = message.kind.to_le_bytes();
     (u16::from(subsystem) == NFNL_SUBSYS_NFTABLES).then_some(kind)
 }
 
-/// A message's type and family, if it is one of nf_tables about a family that we have tables of.
-pub(super) fn head(message: &Message<'_>) -> Option<(u8, TableFamily)> {
-    let family = TableFamily::ALL.into_iter().find(|family| number(*family) == message.byte(0));
+/// Returns the type and address family of an nf_tables message, or `None` for families in which Tartan has no tables.
+pub(super) fn kind_and_family(message: &Message<'_>) -> Option<(u8, TableFamily)> {
+    let family = TableFamily::ALL.into_iter().find(|family| nfproto(*family) == message.byte(0));
     Some((kind_of(message)?, family?))
 }
 
-/// What follows `struct nfgenmsg`.
+/// Returns the attributes of a message, which follow `struct nfgenmsg`.
 pub(super) fn body<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
     message.payload.get(4..)
 }
 
-const fn subsystem(kind: u8) -> u16 {
+const fn nftables_message_type(kind: u8) -> u16 {
     message_type(NFNL_SUBSYS_NFTABLES, kind)
 }
 
-/// The family's number (NFPROTO_).
-const fn number(family: TableFamily) -> u8 {
+/// Returns the `NFPROTO_*` number of a table family.
+const fn nfproto(family: TableFamily) -> u8 {
     match family {
         TableFamily::Inet => NFPROTO_INET,
         TableFamily::Arp => NFPROTO_ARP,

@@ -1,4 +1,5 @@
-//! Beside Docker, whose table drops what is forwarded: our rule in it, as the real iptables reads it.
+//! Tests Tartan's rule in the `DOCKER-USER` chain, which keeps Docker's firewall from dropping pod traffic. The real
+//! `iptables-nft` creates and lists the chain.
 
 use tartan_dataplane::{Parts, Row, Ruleset, obstacles};
 use tartan_kernel::{Kernel, Pins, Remains, netns};
@@ -6,7 +7,7 @@ use tartan_kernel::{Kernel, Pins, Remains, netns};
 use crate::common::*;
 
 const RULE: &str = "-A DOCKER-USER -m mark --mark 0x2000000/0x2000000 -m comment --comment tartan -j ACCEPT";
-/// The programs, and the pods that each is about.
+/// The iptables command and the pod CIDR for each IP family.
 const PROGRAMS: [(&str, &str); 2] = [("iptables-nft", "10.1.0.0/16"), ("ip6tables-nft", "fd00:1::/48")];
 
 fn ruleset() -> Row {
@@ -18,15 +19,15 @@ fn found(kernel: &mut Kernel) -> Row {
     rows.into_iter().find(|row| matches!(row, Row::Ruleset(_))).unwrap()
 }
 
-/// Undoes what the kernel has just told of, as an agent does.
+/// Checks that the kernel reported a change, then repairs the ruleset as the agent would.
 #[track_caller]
 fn repair(kernel: &mut Kernel, what: &str) {
-    assert!(kernel.poll_events().ruleset_stale, "{what} is not told");
+    assert!(kernel.poll_events().ruleset_stale, "no notification for {what}");
     let damaged = found(kernel);
-    assert_ne!(damaged, ruleset(), "{what} is not seen");
+    assert_ne!(damaged, ruleset(), "{what} was not detected");
     done(kernel, &[change(&damaged, &ruleset())]);
     kernel.poll_events();
-    assert_eq!(found(kernel), ruleset(), "{what} is not undone");
+    assert_eq!(found(kernel), ruleset(), "{what} was not repaired");
 }
 
 fn has_marks(scratch: &Scratch) -> bool {
@@ -34,7 +35,7 @@ fn has_marks(scratch: &Scratch) -> bool {
 }
 
 #[test]
-fn one_rule_in_dockers_chain_accepts_pods_and_comes_back() {
+fn docker_user_rule_is_added_once_and_restored() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     done(&mut kernel, &[create(ruleset())]);
@@ -49,7 +50,7 @@ fn one_rule_in_dockers_chain_accepts_pods_and_comes_back() {
         let drops = |kernel: &mut Kernel| {
             !obstacles(kernel.foreign_chains().unwrap(), &[pods.parse().unwrap()]).is_empty()
         };
-        // In docker's order.
+        // Create the chains in the same order as Docker does.
         run("-P FORWARD DROP");
         run("-N DOCKER-USER");
         run("-A DOCKER-USER -j RETURN");
@@ -63,7 +64,7 @@ fn one_rule_in_dockers_chain_accepts_pods_and_comes_back() {
         run("-F DOCKER-USER");
         repair(&mut kernel, "a flushed chain");
         assert_eq!(rules(), [RULE]);
-        // People's own rules stay, and may come first.
+        // The user's own rules are kept, and may precede Tartan's.
         run(&format!("-I DOCKER-USER -s {pods} -j DROP"));
         assert!(kernel.poll_events().ruleset_stale);
         assert_eq!(found(&mut kernel), ruleset());
@@ -71,7 +72,7 @@ fn one_rule_in_dockers_chain_accepts_pods_and_comes_back() {
         repair(&mut kernel, "a deleted rule");
         assert_eq!(rules().len(), 2);
     }
-    // The next agent knows the rule.
+    // A restarted agent recognizes the existing rule and does not add a second one.
     drop(kernel);
     let mut next = scratch.kernel();
     let damaged = found(&mut next);
@@ -83,7 +84,7 @@ fn one_rule_in_dockers_chain_accepts_pods_and_comes_back() {
 }
 
 #[test]
-fn the_marks_go_with_dockers_chain() {
+fn marking_chain_is_removed_with_docker_chain() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     on(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
@@ -95,9 +96,9 @@ fn the_marks_go_with_dockers_chain() {
     assert!(!has_marks(&scratch));
 }
 
-/// Without an agent, as `tartan uninstall` does it.
+/// Finds and removes the rule without an agent, as `tartan uninstall` does.
 #[test]
-fn the_rule_is_found_among_remains() {
+fn uninstall_removes_the_rule() {
     let (scratch, folder) = (Scratch::new(), tempfile::tempdir().unwrap());
     on(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
     done(&mut scratch.kernel(), &[create(ruleset())]);

@@ -1,4 +1,4 @@
-//! Our nftables in a real kernel.
+//! Tests the `tartan` nftables tables against a real kernel.
 
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Element, ElementValue, KernelState, Key, Parts, Protocol, Row, Ruleset, Step, diff};
@@ -35,7 +35,7 @@ fn elements() -> Vec<Row> {
     rows
 }
 
-/// Where connections take the node's address, and where not.
+/// Returns elements for the interval sets that control masquerading and isolation between networks.
 fn ranges() -> Vec<Row> {
     let range = |text: &str| text.parse::<Cidr>().unwrap();
     let members = [
@@ -51,8 +51,8 @@ fn ranges() -> Vec<Row> {
     members.map(|member| Row::Element(Element { table: TableFamily::Inet, value: member })).into()
 }
 
-fn with(masquerade: bool, apart: bool) -> Row {
-    let parts = Parts { masquerade, isolation: apart, judged: apart, host_ports: false };
+fn ruleset_with(masquerade: bool, isolated: bool) -> Row {
+    let parts = Parts { masquerade, isolation: isolated, judged: isolated, host_ports: false };
     Row::Ruleset(Ruleset { intact: true, parts: Some(parts), refuses_plain: false })
 }
 
@@ -60,7 +60,7 @@ fn create(rows: &[Row]) -> Vec<Step> {
     rows.iter().map(|row| Step::Create { row: row.clone() }).collect()
 }
 
-/// Takes in what the kernel told.
+/// Updates `host` from the kernel's pending notifications.
 fn follow(kernel: &mut Kernel, host: &mut KernelState) {
     let notices = kernel.poll_events();
     for notice in notices.rows {
@@ -87,9 +87,9 @@ fn nft(scratch: &Scratch, args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Debian's `nft` can list all of it.
+/// Also checks that Debian's `nft` can list the whole ruleset.
 #[test]
-fn the_ruleset_reads_as_its_golden_text() {
+fn ruleset_matches_snapshot() {
     let scratch = Scratch::new();
     let answers = scratch.kernel().apply(&create(&[ruleset()]));
     assert_eq!(answers, [Ok(())]);
@@ -98,11 +98,11 @@ fn the_ruleset_reads_as_its_golden_text() {
     insta::assert_snapshot!(text);
 }
 
-/// Nor does it stumble over the parts that are there only where they are needed, and over ranges.
+/// Also checks that `nft` can list the optional parts of the ruleset and the interval sets.
 #[test]
-fn the_way_out_reads_as_its_golden_text() {
+fn masquerading_and_isolation_match_snapshot() {
     let scratch = Scratch::new();
-    let answers = scratch.kernel().apply(&create(&[vec![with(true, true)], ranges()].concat()));
+    let answers = scratch.kernel().apply(&create(&[vec![ruleset_with(true, true)], ranges()].concat()));
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     for object in [&["sets"][..], &["chains"]] {
         let (listed, text) = nft(&scratch, &[&["list"], object, &["inet"]].concat());
@@ -123,9 +123,9 @@ fn the_way_out_reads_as_its_golden_text() {
     insta::assert_snapshot!(text);
 }
 
-/// Parts come and go in place: elements, and what was counted, stay.
+/// Optional parts are added and removed in place, so set elements and counters are preserved.
 #[test]
-fn parts_of_the_ruleset_come_and_go() {
+fn optional_parts_are_added_and_removed() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -136,16 +136,17 @@ fn parts_of_the_ruleset_come_and_go() {
         assert!(listed, "{text}");
         [text.contains("chain way_out {"), text.contains("chain apart {")]
     };
-    for (masquerade, apart) in [(false, false), (true, false), (true, true), (false, true), (false, false)] {
-        all[0] = with(masquerade, apart);
+    for (masquerade, isolated) in [(false, false), (true, false), (true, true), (false, true), (false, false)]
+    {
+        all[0] = ruleset_with(masquerade, isolated);
         settle(&mut kernel, &mut host, &all);
         assert_eq!(filter_rows(&host), all);
-        assert_eq!(chains(&scratch), [masquerade, apart]);
+        assert_eq!(chains(&scratch), [masquerade, isolated]);
     }
-    all[0] = with(true, true);
+    all[0] = ruleset_with(true, true);
     settle(&mut kernel, &mut host, &all);
     drop(kernel);
-    // The next hand leaves them as they are, as long as it does not know better.
+    // A restarted agent keeps the existing parts until it knows which ones are needed.
     let mut next = scratch.kernel();
     let mut host = next.read(&[]).unwrap();
     let parts = Parts { masquerade: true, isolation: true, judged: true, host_ports: false };
@@ -158,9 +159,9 @@ fn parts_of_the_ruleset_come_and_go() {
     assert_eq!(filter_rows(&host), all);
 }
 
-/// A port of the node leads to another pod from one transaction to the next.
+/// A single transaction can redirect a host port to another pod.
 #[test]
-fn host_ports_come_and_go_and_nft_lists_them() {
+fn host_ports_are_updated_and_listed_by_nft() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -201,9 +202,9 @@ fn host_ports_come_and_go_and_nft_lists_them() {
     assert!(!nft(&scratch, &["list", "table", "inet", "tartan"]).1.contains("type nat"));
 }
 
-/// A range takes the place of one that it shares addresses with, in one transaction.
+/// The old and the new range overlap, and are swapped in one transaction.
 #[test]
-fn a_range_takes_the_place_of_one_inside_it() {
+fn range_replaces_overlapping_range() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -212,7 +213,7 @@ fn a_range_takes_the_place_of_one_inside_it() {
         Row::Element(Element { table: TableFamily::Inet, value: member })
     };
     for to in ["192.168.0.0/24", "192.168.0.0/16", "192.168.0.0/24", "0.0.0.0/0"] {
-        let all = vec![with(true, false), kept(to)];
+        let all = vec![ruleset_with(true, false), kept(to)];
         settle(&mut kernel, &mut host, &all);
         assert_eq!(filter_rows(&host), all);
         assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), all);
@@ -220,12 +221,12 @@ fn a_range_takes_the_place_of_one_inside_it() {
 }
 
 #[test]
-fn the_ruleset_is_written_read_followed_and_owned() {
+fn ruleset_round_trips_and_is_owned() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
     assert_eq!(filter_rows(&host), []);
-    // An element without its set is refused, and nothing else.
+    // Adding an element fails while its set does not exist.
     let answers = kernel.apply(&create(&elements()[..1]));
     assert_eq!(answers, [Err(tartan_dataplane::StepError::NoRuleset)]);
     let all: Vec<Row> = [vec![ruleset()], elements()].concat();
@@ -238,12 +239,12 @@ fn the_ruleset_is_written_read_followed_and_owned() {
     assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), sorted);
     let (listed, text) = nft(&scratch, &["list", "ruleset"]);
     assert!(listed, "{text}");
-    // Nobody else can change it.
+    // Other processes cannot change the tables.
     let (done, text) = nft(&scratch, &["flush", "ruleset"]);
     assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), sorted, "{done} {text}");
     let (done, text) = nft(&scratch, &["add", "element", "inet", "tartan", "nodes_ipv4", "{ 192.0.2.9 }"]);
     assert!(!done, "{text}");
-    // The next hand takes it over: what it did not write itself it writes anew, and elements stay.
+    // A restarted agent takes over the tables. It rewrites the chains and keeps the elements.
     drop(kernel);
     let mut next = scratch.kernel();
     let mut host = next.read(&[]).unwrap();
@@ -258,7 +259,7 @@ fn the_ruleset_is_written_read_followed_and_owned() {
     follow(&mut next, &mut host);
     assert_eq!(filter_rows(&host), sorted);
     let removed: Vec<Step> = elements().into_iter().map(|row| Step::Remove { row }).collect();
-    // Twice: what is gone need not be taken away.
+    // Remove twice: removing a missing element succeeds.
     for _ in 0..2 {
         let answers = next.apply(&removed);
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
@@ -267,9 +268,9 @@ fn the_ruleset_is_written_read_followed_and_owned() {
     assert_eq!(filter_rows(&host), [ruleset()]);
 }
 
-/// On a kernel whose tables cannot be owned, what others do to them is told.
+/// Simulates a kernel without table ownership, where other processes can modify the tables.
 #[test]
-fn what_others_do_to_tables_that_nobody_owns_is_seen_and_can_be_undone() {
+fn outside_changes_to_unowned_tables_are_detected_and_repaired() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     kernel.own_no_tables();
@@ -292,14 +293,14 @@ fn what_others_do_to_tables_that_nobody_owns_is_seen_and_can_be_undone() {
         let (done, text) = nft(&scratch, &damage.split(' ').collect::<Vec<_>>());
         assert!(done, "{damage}: {text}");
         follow(&mut kernel, &mut host);
-        assert_ne!(filter_rows(&host), all, "{damage} was not seen");
+        assert_ne!(filter_rows(&host), all, "{damage} was not detected");
         settle(&mut kernel, &mut host, &all);
-        assert_eq!(filter_rows(&host), all, "{damage} was not undone");
-        assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), all, "{damage} was not undone");
+        assert_eq!(filter_rows(&host), all, "{damage} was not repaired");
+        assert_eq!(filter_rows(&kernel.read(&[]).unwrap()), all, "{damage} was not repaired");
     }
 }
 
-/// Plans and takes steps until nothing is left to do.
+/// Plans and applies steps for three rounds, which is enough to reach the desired rows.
 fn settle(kernel: &mut Kernel, host: &mut KernelState, want: &[Row]) {
     for _ in 0..3 {
         let steps = diff(&want.iter().cloned().collect(), host);
@@ -313,9 +314,10 @@ fn is_filter(key: &Key) -> bool {
     matches!(key, Key::Ruleset | Key::Element(_))
 }
 
-/// As at each restart on a kernel whose tables cannot be owned: elements that nobody asks for yet stay.
+/// Simulates a restart on a kernel without table ownership. Existing elements must be kept, even though the new
+/// agent has not requested them yet.
 #[test]
-fn elements_outlive_a_hand_also_where_the_tables_must_be_made_anew() {
+fn elements_survive_restart_even_if_tables_are_recreated() {
     let scratch = Scratch::new();
     for damage in ["", "add chain inet tartan mine", "add set arp tartan mine { type ifname; }"] {
         let mut kernel = scratch.kernel();
@@ -340,13 +342,13 @@ fn elements_outlive_a_hand_also_where_the_tables_must_be_made_anew() {
     }
 }
 
-/// A pod's link that cannot be guarded is not opened.
+/// A pod's link must not be created if its anti-spoofing elements cannot be written.
 #[test]
-fn what_cannot_be_guarded_stays_shut() {
+fn pod_link_is_not_created_without_its_guard() {
     let scratch = Scratch::new();
     let mut owner = scratch.kernel();
     assert_eq!(owner.apply(&create(&[ruleset()])), [Ok(())]);
-    // Another hand owns the tables, so this one cannot put an element in.
+    // Another socket owns the tables, so this one cannot add elements.
     let mut kernel = scratch.kernel();
     let pods = Scratch::new();
     let token = kernel.adopt(pods.clone_fd());

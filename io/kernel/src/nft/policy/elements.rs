@@ -1,4 +1,5 @@
-//! Elements of the table of policies: from rows, and back.
+//! Converts policy rows to set elements of the policy table, and decodes elements and object names back into rows and
+//! IDs.
 
 use std::net::IpAddr;
 
@@ -9,64 +10,70 @@ use tartan_dataplane::policy::{
 use tartan_model::{Cidr, Family, IfName, Mac};
 
 use super::super::uapi::*;
-use super::hosts::{Place, open_set};
-use super::peers::{
-    PortMap, address_set_name, identity_chain, identity_prefix, members_set, ranges_map, remotes_chain,
+use super::hosts::{EvaluationPoint, failsafe_set};
+use super::layout::{
+    EPOCH_SET, NftVerdict, hairpin_set, identity_map, isolated_set, local_pods_set, to_node_set,
 };
-use super::shape::{Leads, NOW, here_set, itself_set, judged_map, own_set, to_node_set};
+use super::peers::{
+    PortMap, address_set_name, identity_chain, identity_prefix, members_set, peer_set_chain, ranges_map,
+};
 use super::strays::STATIONS;
 use crate::wire::{self, Attributes, address, octets};
 
-/// An element of one of the sets.
+/// An element of a set or verdict map in the policy table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Element {
     pub(super) set: String,
     pub(super) key: Vec<u8>,
+    /// The last key of the range, in sets with concatenated keys.
     pub(super) end: Option<Vec<u8>>,
-    pub(super) is_behind: bool,
-    pub(super) leads: Option<Leads>,
-    /// A word for people.
-    pub(super) about: String,
+    /// True if the element ends a range, in sets of plain address ranges. Its key is the first address after the range.
+    pub(super) is_interval_end: bool,
+    pub(super) verdict: Option<NftVerdict>,
+    /// A comment that `nft list` shows.
+    pub(super) comment: String,
 }
 
 impl Element {
-    fn new(set: String, key: Vec<u8>, leads: Option<Leads>) -> Element {
-        Element { set, key, end: None, is_behind: false, leads, about: String::new() }
+    fn new(set: String, key: Vec<u8>, verdict: Option<NftVerdict>) -> Element {
+        Element { set, key, end: None, is_interval_end: false, verdict, comment: String::new() }
     }
 
-    /// All of it, or only what tells it from others.
+    /// Encodes the element. If `whole` is false, omits the verdict and the comment, which a deletion does not need.
     pub(super) fn encode(&self, whole: bool) -> Attributes {
         let value = |bytes: &[u8]| Attributes::default().bytes(NFTA_DATA_VALUE, bytes);
         let mut all = Attributes::default().nested(NFTA_SET_ELEM_KEY, value(&self.key));
-        if self.is_behind {
+        if self.is_interval_end {
             all = all.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
         }
         if let Some(end) = &self.end {
             all = all.nested(NFTA_SET_ELEM_KEY_END, value(end));
         }
-        if let Some(leads) = self.leads.as_ref().filter(|_| whole) {
-            all = all.nested(NFTA_SET_ELEM_DATA, leads.encode());
+        if let Some(verdict) = self.verdict.as_ref().filter(|_| whole) {
+            all = all.nested(NFTA_SET_ELEM_DATA, verdict.encode());
         }
-        if whole && !self.about.is_empty() {
-            all = all.bytes(NFTA_SET_ELEM_USERDATA, &comment(&self.about));
+        if whole && !self.comment.is_empty() {
+            all = all.bytes(NFTA_SET_ELEM_USERDATA, &encode_comment(&self.comment));
         }
         all
     }
 
-    /// None if there is anything about it that no element of ours has.
+    /// Decodes a dumped element. Returns `None` if it has an attribute or flag that Tartan never writes.
     pub(super) fn decode(set: &str, bytes: &[u8]) -> Option<Element> {
         let mut element = Element::new(set.into(), Vec::new(), None);
         for (kind, value) in wire::attributes(bytes) {
             match kind {
                 NFTA_SET_ELEM_KEY => element.key = wire::find(value, NFTA_DATA_VALUE)?.to_vec(),
                 NFTA_SET_ELEM_KEY_END => element.end = Some(wire::find(value, NFTA_DATA_VALUE)?.to_vec()),
-                NFTA_SET_ELEM_DATA => element.leads = Some(leads(wire::find(value, NFTA_DATA_VERDICT)?)?),
+                NFTA_SET_ELEM_DATA => {
+                    element.verdict = Some(decode_verdict(wire::find(value, NFTA_DATA_VERDICT)?)?)
+                }
                 NFTA_SET_ELEM_FLAGS => match wire::short(value)? {
                     0 => {}
-                    NFT_SET_ELEM_INTERVAL_END => element.is_behind = true,
+                    NFT_SET_ELEM_INTERVAL_END => element.is_interval_end = true,
                     _ => return None,
                 },
-                NFTA_SET_ELEM_USERDATA => element.about = uncomment(value)?,
+                NFTA_SET_ELEM_USERDATA => element.comment = decode_comment(value)?,
                 NFTA_SET_ELEM_PAD => {}
                 _ => return None,
             }
@@ -75,57 +82,57 @@ impl Element {
     }
 }
 
-/// What a verdict says; None if it is none of ours.
-pub(super) fn leads(verdict: &[u8]) -> Option<Leads> {
+/// Decodes a verdict. Returns `None` for verdicts that Tartan does not use in maps and peer sets.
+pub(super) fn decode_verdict(verdict: &[u8]) -> Option<NftVerdict> {
     let chain = || Some(wire::text(wire::find(verdict, NFTA_VERDICT_CHAIN)?)?.to_owned());
     match wire::short(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
-        NF_ACCEPT => Some(Leads::Accept),
-        NFT_RETURN => Some(Leads::Return),
-        NFT_JUMP => chain().map(Leads::Jump),
-        NFT_GOTO => chain().map(Leads::Goto),
+        NF_ACCEPT => Some(NftVerdict::Accept),
+        NFT_RETURN => Some(NftVerdict::Return),
+        NFT_JUMP => chain().map(NftVerdict::Jump),
+        NFT_GOTO => chain().map(NftVerdict::Goto),
         _ => None,
     }
 }
 
-/// A comment as `nft` writes it: type 0, length, a text with its end (NFTNL_UDATA_RULE_COMMENT,
-/// NFTNL_UDATA_SET_ELEM_COMMENT).
-pub(super) fn comment(about: &str) -> Vec<u8> {
-    let mut text = about.as_bytes().to_vec();
-    // No row has as many, and a length is one byte.
+/// Encodes a comment as `nft` does: a type byte, a length byte and NUL-terminated text. Rules and set elements use the
+/// same type (`NFTNL_UDATA_RULE_COMMENT`, `NFTNL_UDATA_SET_ELEM_COMMENT`).
+pub(super) fn encode_comment(comment: &str) -> Vec<u8> {
+    let mut text = comment.as_bytes().to_vec();
+    // The length must fit in one byte. The comments of rows are always shorter than this.
     text.truncate(250);
     text.push(0);
     let length = u8::try_from(text.len()).unwrap_or(u8::MAX);
     [&[NFTNL_UDATA_RULE_COMMENT, length][..], &text].concat()
 }
 
-/// The text of a comment; None if the bytes say more, or something else.
-pub(super) fn uncomment(bytes: &[u8]) -> Option<String> {
+/// Decodes a comment. Returns `None` unless the user data consists of exactly one comment.
+pub(super) fn decode_comment(bytes: &[u8]) -> Option<String> {
     let [NFTNL_UDATA_RULE_COMMENT, length, text @ ..] = bytes else { return None };
     let text = text.strip_suffix(&[0])?;
     (text.len() + 1 == usize::from(*length)).then(|| String::from_utf8(text.to_vec()).ok()).flatten()
 }
 
-/// A mark is a number of the machine's own order.
-pub(super) fn now(epoch: Epoch) -> Element {
-    Element::new(NOW.into(), epoch.mark().to_ne_bytes().into(), None)
+/// Returns the element of the epoch set. Conntrack marks are in host byte order.
+pub(super) fn epoch_element(epoch: Epoch) -> Element {
+    Element::new(EPOCH_SET.into(), epoch.mark().to_ne_bytes().into(), None)
 }
 
-pub(super) fn judged(row: &Judged) -> Element {
-    let leads = Leads::Jump(identity_chain(Stage::Local, row.direction, row.identity));
-    let set = judged_map(row.direction, Family::of(row.address));
-    Element { about: row.about.clone(), ..Element::new(set, octets(row.address), Some(leads)) }
+pub(super) fn binding(row: &Judged) -> Element {
+    let verdict = NftVerdict::Jump(identity_chain(Stage::Local, row.direction, row.identity));
+    let set = identity_map(row.direction, Family::of(row.address));
+    Element { comment: row.about.clone(), ..Element::new(set, octets(row.address), Some(verdict)) }
 }
 
-pub(super) fn own(row: &Own) -> Vec<Element> {
+pub(super) fn local_pod(row: &Own) -> Vec<Element> {
     let (family, key) = (Family::of(row.address), octets(row.address));
-    let mut all = vec![Element::new(here_set(family), key.clone(), None)];
+    let mut all = vec![Element::new(local_pods_set(family), key.clone(), None)];
     if row.is_judged_to_node {
         all.push(Element::new(to_node_set(family), key.clone(), None));
     }
     if row.is_isolated {
         let twice = [&key[..], &key[..]].concat();
-        all.push(Element::new(own_set(family), key, None));
-        all.push(Element::new(itself_set(family), twice, None));
+        all.push(Element::new(isolated_set(family), key, None));
+        all.push(Element::new(hairpin_set(family), twice, None));
     }
     all
 }
@@ -138,24 +145,25 @@ pub(super) fn member(row: &PeerSetEntry) -> Element {
     Element::new(members_set(row.set, row.judgement, Family::of(row.address)), octets(row.address), None)
 }
 
-/// A range is a first address, and the first that is not in it any more, if there is one.
-fn range(set: String, first: IpAddr, last: IpAddr, leads: Option<Leads>) -> Vec<Element> {
-    let start = Element::new(set.clone(), octets(first), leads);
-    let behind = after(last).map(|behind| Element::new(set, octets(behind), None));
-    [start].into_iter().chain(behind.map(|behind| Element { is_behind: true, ..behind })).collect()
+/// Encodes a range as two elements: its first address, and the address after its last. The second element is omitted if
+/// the range extends to the highest address.
+fn range(set: String, first: IpAddr, last: IpAddr, verdict: Option<NftVerdict>) -> Vec<Element> {
+    let start = Element::new(set.clone(), octets(first), verdict);
+    let end = after(last).map(|end| Element::new(set, octets(end), None));
+    [start].into_iter().chain(end.map(|end| Element { is_interval_end: true, ..end })).collect()
 }
 
 pub(super) fn ranges(row: &PeerSet) -> Vec<Element> {
     let of = |(first, last, judgement): &(IpAddr, IpAddr, Judgement)| {
-        let leads = Leads::of(*judgement, row.direction);
-        range(ranges_map(row.id, Family::of(*first)), *first, *last, Some(leads))
+        let verdict = NftVerdict::of(*judgement, row.direction);
+        range(ranges_map(row.id, Family::of(*first)), *first, *last, Some(verdict))
     };
     row.ranges.iter().flat_map(of).collect()
 }
 
-/// The elements of ranges that one set of addresses has, and another of its kind has not.
+/// Returns the elements for the ranges that are in `row` but not in `other`.
 pub(super) fn addresses(row: &AddressSet, other: Option<&AddressSet>) -> Vec<Element> {
-    // Both are in order.
+    // The ranges of an address set are sorted.
     let is_there =
         |range: &&(IpAddr, IpAddr)| other.is_some_and(|other| other.ranges.binary_search(range).is_ok());
     let of = |(first, last): &(IpAddr, IpAddr)| {
@@ -167,118 +175,120 @@ pub(super) fn addresses(row: &AddressSet, other: Option<&AddressSet>) -> Vec<Ele
 pub(super) fn ports(row: &Identity) -> Vec<Element> {
     let maps = PortMap::of(row);
     let class = |class: &PortClass| {
-        let map = PortMap::holding(&maps, class);
-        let leads = Leads::Goto(remotes_chain(class.peers, 0));
+        let map = PortMap::for_class(&maps, class);
+        let verdict = NftVerdict::Goto(peer_set_chain(class.peers, 0));
         let key = |port, client| {
             let client = if map == PortMap::Both { port_bytes(client).to_vec() } else { Vec::new() };
             [&[class.protocol, 0, 0, 0][..], &port_bytes(port), &client].concat()
         };
         let end = Some(key(class.last, class.clients.1));
-        Element { end, ..Element::new(map.name(row.id), key(class.first, class.clients.0), Some(leads)) }
+        Element { end, ..Element::new(map.name(row.id), key(class.first, class.clients.0), Some(verdict)) }
     };
     row.ports.iter().map(class).collect()
 }
 
-/// Each part of a key fills whole registers.
+/// Encodes a port as a field of a concatenated key, padded to a 4-byte register.
 fn port_bytes(port: u16) -> [u8; 4] {
     let [high, low] = port.to_be_bytes();
     [high, low, 0, 0]
 }
 
-/// The addresses at the end of a link, and what leads to it, unless it stands for all others.
-pub(super) fn host_judged(row: &HostJudged) -> Vec<Element> {
+/// Returns the elements for a host endpoint: the address ranges that map to identities, and the entry that maps its
+/// link to its chain. The default host endpoint names no link, so it has no such entry.
+pub(super) fn host_endpoint(row: &HostJudged) -> Vec<Element> {
     let HostJudged { stage, direction, .. } = *row;
-    let (place, link) = (Place { stage, direction }, row.interface.as_ref());
+    let (point, link) = (EvaluationPoint { stage, direction }, row.interface.as_ref());
     let to_link = link.map(|name| {
         let mut key = name.as_str().as_bytes().to_vec();
         key.resize(IfName::MAX + 1, 0);
-        Element::new(place.links().name, key, Some(Leads::Goto(place.chain_of(link))))
+        Element::new(point.links().name, key, Some(NftVerdict::Goto(point.chain_of(link))))
     });
     let own = row.own.iter().flat_map(|(first, last, identity)| {
-        let leads = Leads::Goto(identity_chain(stage, direction, *identity));
-        range(place.own_map(link, Family::of(*first)), *first, *last, Some(leads))
+        let verdict = NftVerdict::Goto(identity_chain(stage, direction, *identity));
+        range(point.address_map(link, Family::of(*first)), *first, *last, Some(verdict))
     });
     own.chain(to_link).collect()
 }
 
-pub(super) fn open(row: &Open) -> Element {
+pub(super) fn failsafe(row: &Open) -> Element {
     let (first, last) = row.port.map_or((0, u16::MAX), |port| (port, port));
     let key = |address, port| [&octets(address)[..], &[row.protocol, 0, 0, 0], &port_bytes(port)].concat();
-    let set = open_set(row.direction, row.peers.family());
+    let set = failsafe_set(row.direction, row.peers.family());
     let end = Some(key(row.peers.last(), last));
     Element { end, ..Element::new(set.name, key(row.peers.first(), first), None) }
 }
 
-/// The epoch of an element of the set of that of now.
-pub(super) fn read_now(element: &Element) -> Option<Epoch> {
+/// Decodes the element of the epoch set.
+pub(super) fn read_epoch(element: &Element) -> Option<Epoch> {
     let mark = u32::from_ne_bytes(element.key.as_slice().try_into().ok()?);
     let number = u64::from(mark >> MARK_SHIFT).checked_sub(1)?;
     Some(Epoch::of(number)).filter(|epoch| epoch.mark() == mark)
 }
 
-/// The row of an element of a map of addresses that are judged.
-pub(super) fn read_judged(direction: Direction, element: &Element) -> Option<Judged> {
-    let Some(Leads::Jump(chain)) = &element.leads else { return None };
+/// Decodes an element of the map from pod addresses to identities.
+pub(super) fn read_binding(direction: Direction, element: &Element) -> Option<Judged> {
+    let Some(NftVerdict::Jump(chain)) = &element.verdict else { return None };
     let (stage, found, identity) = identity_of(chain)?;
-    let (address, about) = (address(&element.key)?, element.about.clone());
+    let (address, about) = (address(&element.key)?, element.comment.clone());
     ((stage, found) == (Stage::Local, direction)).then_some(Judged { direction, address, identity, about })
 }
 
-/// The address of an element of a set of own ones.
-pub(super) fn read_own(element: &Element) -> Option<IpAddr> {
-    if element.leads.is_some() { None } else { address(&element.key) }
+/// Decodes an element of a set of local pod addresses.
+pub(super) fn read_local_pod(element: &Element) -> Option<IpAddr> {
+    if element.verdict.is_some() { None } else { address(&element.key) }
 }
 
-/// The address of an element of a set of own ones, twice.
-pub(super) fn read_itself(element: &Element) -> Option<IpAddr> {
+/// Decodes an element of the hairpin set, whose key is the same address twice.
+pub(super) fn read_hairpin(element: &Element) -> Option<IpAddr> {
     let (one, other) = element.key.split_at(element.key.len() / 2);
-    if element.leads.is_some() || one != other { None } else { address(one) }
+    if element.verdict.is_some() || one != other { None } else { address(one) }
 }
 
-/// The MAC address of an element of the set of stations.
+/// Decodes an element of the set of bridged pods' MAC addresses.
 pub(super) fn read_station(element: &Element) -> Option<Mac> {
     element.key.as_slice().try_into().ok().map(Mac::from_bytes)
 }
 
-/// The row of an element of a set of members.
+/// Decodes a member of a peer set.
 pub(super) fn read_member(
-    remotes: PeerSetId,
+    peer_set: PeerSetId,
     judgement: Judgement,
     element: &Element,
 ) -> Option<PeerSetEntry> {
-    let address = address(&element.key).filter(|_| element.leads.is_none())?;
-    Some(PeerSetEntry { set: remotes, address, judgement })
+    let address = address(&element.key).filter(|_| element.verdict.is_none())?;
+    Some(PeerSetEntry { set: peer_set, address, judgement })
 }
 
-/// The ranges of one family, in order, of all elements of their set or map, each with what `read` makes of where it leads.
+/// Converts all elements of an interval set or map into sorted ranges of first and last address. `read` decodes the
+/// verdict of each range.
 pub(super) fn read_ranges<T>(
     mut elements: Vec<Element>,
-    read: impl Fn(Option<&Leads>) -> Option<T>,
+    read: impl Fn(Option<&NftVerdict>) -> Option<T>,
 ) -> Option<Vec<(IpAddr, IpAddr, T)>> {
-    // Where one range follows another, both have an element of this key.
-    elements.sort_by(|a, b| (&a.key, !a.is_behind).cmp(&(&b.key, !b.is_behind)));
+    // Adjacent ranges share a key. Sort the end of one range before the start of the next.
+    elements.sort_by(|a, b| (&a.key, !a.is_interval_end).cmp(&(&b.key, !b.is_interval_end)));
     let mut all = Vec::new();
     let mut elements = elements.iter();
     while let Some(start) = elements.next() {
-        let leads = read(start.leads.as_ref()).filter(|_| !start.is_behind)?;
+        let verdict = read(start.verdict.as_ref()).filter(|_| !start.is_interval_end)?;
         let first = address(&start.key)?;
         let last = match elements.next() {
-            Some(end) if end.is_behind => before(address(&end.key)?)?,
+            Some(end) if end.is_interval_end => before(address(&end.key)?)?,
             Some(_) => return None,
             None => Cidr::everything(Family::of(first)).last(),
         };
-        all.push((first, last, leads));
+        all.push((first, last, verdict));
     }
     Some(all)
 }
 
-/// A class of ports of an element of one of an identity's maps.
+/// Decodes an element of an identity's port map.
 pub(super) fn read_ports(map: PortMap, element: &Element) -> Option<PortClass> {
-    let Some(Leads::Goto(chain)) = &element.leads else { return None };
+    let Some(NftVerdict::Goto(chain)) = &element.verdict else { return None };
     let (protocol, first, from) = read_port_key(map, &element.key)?;
     let (same, last, to) = read_port_key(map, element.end.as_ref()?)?;
     let clients = from.zip(to).unwrap_or(PortClass::ALL);
-    (protocol == same).then_some(PortClass { protocol, first, last, clients, peers: remotes_of(chain)? })
+    (protocol == same).then_some(PortClass { protocol, first, last, clients, peers: peer_set_of(chain)? })
 }
 
 fn read_port_key(map: PortMap, key: &[u8]) -> Option<(u8, u16, Option<u16>)> {
@@ -295,14 +305,15 @@ fn read_port_key(map: PortMap, key: &[u8]) -> Option<(u8, u16, Option<u16>)> {
     }
 }
 
-/// The link of an element that leads to its chain at a place.
-pub(super) fn read_link(place: Place, element: &Element) -> Option<IfName> {
+/// Decodes an element of the map from link names to host endpoint chains. Returns `None` if the element points to the
+/// wrong chain.
+pub(super) fn read_link(point: EvaluationPoint, element: &Element) -> Option<IfName> {
     let name: IfName = wire::text(&element.key)?.parse().ok()?;
-    (element.leads == Some(Leads::Goto(place.chain_of(Some(&name))))).then_some(name)
+    (element.verdict == Some(NftVerdict::Goto(point.chain_of(Some(&name))))).then_some(name)
 }
 
-/// The row of an element of a set of open connections.
-pub(super) fn read_open(direction: Direction, element: &Element) -> Option<Open> {
+/// Decodes an element of a set of failsafe rules.
+pub(super) fn read_failsafe(direction: Direction, element: &Element) -> Option<Open> {
     let read = |key: &[u8]| {
         let (of, ports) = key.split_last_chunk::<8>()?;
         let [protocol, 0, 0, 0, high, low, 0, 0] = *ports else { return None };
@@ -316,35 +327,35 @@ pub(super) fn read_open(direction: Direction, element: &Element) -> Option<Open>
         _ => return None,
     };
     let peers = Cidr::between(first, last)?;
-    (protocol == same && element.leads.is_none()).then_some(Open { direction, peers, protocol, port })
+    (protocol == same && element.verdict.is_none()).then_some(Open { direction, peers, protocol, port })
 }
 
-/// What becomes of those whom an element of a map of remotes stands for.
-pub(super) fn judgement(leads: &Leads, direction: Direction) -> Option<Judgement> {
+/// Converts an nftables verdict back to a policy verdict. The inverse of [`NftVerdict::of`].
+pub(super) fn stage_verdict(verdict: &NftVerdict, direction: Direction) -> Option<Judgement> {
     let all = [Judgement::Allow, Judgement::Undecided, Judgement::Deny];
-    all.into_iter().find(|judgement| Leads::of(*judgement, direction) == *leads)
+    all.into_iter().find(|judgement| NftVerdict::of(*judgement, direction) == *verdict)
 }
 
-/// The remotes whose first chain it is.
-pub(super) fn remotes_of(chain: &str) -> Option<PeerSetId> {
+/// Parses the peer set ID from the name of a peer set's first chain.
+pub(super) fn peer_set_of(chain: &str) -> Option<PeerSetId> {
     number(chain.strip_prefix("r_")?).map(PeerSetId)
 }
 
-/// The identity whose chain it is, with its stage.
+/// Parses the stage, direction and identity ID from the name of an identity's chain.
 pub(super) fn identity_of(chain: &str) -> Option<(Stage, Direction, IdentityId)> {
-    let places = Stage::ALL.into_iter().flat_map(|stage| Direction::ALL.map(|direction| (stage, direction)));
-    places.into_iter().find_map(|(stage, direction)| {
+    let points = Stage::ALL.into_iter().flat_map(|stage| Direction::ALL.map(|direction| (stage, direction)));
+    points.into_iter().find_map(|(stage, direction)| {
         let id = number(chain.strip_prefix(identity_prefix(stage, direction))?)?;
         Some((stage, direction, IdentityId(id)))
     })
 }
 
-/// The addresses whose set this is, if it is that of IPv4.
+/// Parses the address set ID from the name of its IPv4 set. Returns `None` for the IPv6 set.
 pub(super) fn addresses_of(set: &str) -> Option<AddressSetId> {
     number(set.strip_prefix("a4_")?).map(AddressSetId)
 }
 
-/// As it is written: 16 hexadecimal digits, no capitals.
+/// Parses an ID in exactly the format that Tartan writes: 16 lowercase hexadecimal digits.
 fn number(hex: &str) -> Option<u64> {
     let is_ours = hex.len() == 16 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     is_ours.then(|| u64::from_str_radix(hex, 16).ok()).flatten()
@@ -374,18 +385,18 @@ mod tests {
     }
 
     #[test]
-    fn a_range_more_is_two_elements_more() {
+    fn adding_a_range_adds_two_elements() {
         let was = set(&[("10.0.0.0", "10.0.0.255"), ("fd00::", "fd00::1")]);
         let now = set(&[("10.0.0.0", "10.0.0.255"), ("10.9.0.0", "10.9.0.9"), ("fd00::", "fd00::1")]);
         assert_eq!((addresses(&was, Some(&now)).len(), addresses(&now, Some(&was)).len()), (0, 2));
         assert_eq!(addresses(&now, None).len(), 6);
-        // Nothing is behind the last address.
+        // A range that extends to the highest address has no end element.
         let all = set(&[("0.0.0.0", "255.255.255.255")]);
         assert_eq!(addresses(&all, Some(&now)).len(), 1);
     }
 
     #[test]
-    fn ports_are_read_as_they_were_written() {
+    fn port_classes_round_trip() {
         let class = |protocol, (first, last), clients| PortClass {
             protocol,
             first,
@@ -410,7 +421,10 @@ mod tests {
             };
             let maps = PortMap::of(&row);
             let map_of = |element: &Element| {
-                maps.iter().copied().find(|map| map.name(row.id) == element.set).expect("a map of its own")
+                maps.iter()
+                    .copied()
+                    .find(|map| map.name(row.id) == element.set)
+                    .expect("the element is in one of the identity's maps")
             };
             let elements = super::ports(&row);
             let read: Option<Vec<PortClass>> =

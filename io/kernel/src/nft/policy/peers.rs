@@ -1,4 +1,7 @@
-//! The sets and chains of identities, of the other ends that they lead to, and of the addresses that these ask for.
+//! Builds the nftables chains and sets for identities, peer sets and address sets.
+//!
+//! An identity's chain maps the protocol and port to a peer set. The peer set's chain maps the peer's address to a
+//! verdict, using its individual members, its address ranges, or tiers of rules that refer to shared address sets.
 
 use tartan_dataplane::nftables::{Field, Statement};
 use tartan_dataplane::policy::{
@@ -8,20 +11,25 @@ use tartan_model::Family;
 
 use super::super::encode::{expressions, load};
 use super::super::uapi::*;
-use super::shape::{Chain, Leads, Rule, Set, address, here_set, log_prefix, logs};
-use super::strays;
-use super::terms::{
-    NEW, back, end, goto, is_in_state, jump, looked_up, mapped, not_in, other_end, rule, rule_if, tracked,
+use super::expr::{
+    NEW, ct_load, ct_source, goto, in_set, is_in_state, jump, not_in, peer_address, return_verdict, rule,
+    rule_if, verdict_map,
 };
+use super::layout::{
+    Chain, NftVerdict, Rule, Set, address_key, local_pods_set, log_prefix, rate_limited_log,
+};
+use super::strays;
 use crate::wire::Attributes;
 
-/// ICMP and ICMPv6, whose messages have types and codes instead of ports.
-const WITH_TYPES: [u8; 2] = [IPPROTO_ICMP, IPPROTO_ICMPV6];
+/// The protocols whose messages have a type and code instead of ports.
+const ICMP_PROTOCOLS: [u8; 2] = [IPPROTO_ICMP, IPPROTO_ICMPV6];
 
-/// The bit of the packet mark by which a tier says that a connection may be. Those before the last are jumped to: the kernel
-/// lets chains lead on 16 deep only, and follows each way through them by itself (net/netfilter/nf_tables_api.c,
-/// `nft_chain_validate`).
-const ALLOWED: u32 = 0x0800_0000;
+/// The packet mark bit with which a tier's chain reports that it allows the connection.
+///
+/// The peer set's first chain jumps to each tier in turn and checks this bit. The tiers cannot continue directly into
+/// each other, because the kernel limits chain depth to 16 and validates every path separately
+/// (net/netfilter/nf_tables_api.c, `nft_chain_validate`).
+const TIER_ALLOWED: u32 = 0x0800_0000;
 
 const PROTOCOL_PORT: &[(u32, u32)] = &[(TYPE_INET_PROTOCOL, 1), (TYPE_INET_SERVICE, 2)];
 const PROTOCOL_PORTS: &[(u32, u32)] =
@@ -31,53 +39,54 @@ pub(super) fn address_set_name(id: AddressSetId, family: Family) -> String {
     format!("a{}_{id}", digit(family))
 }
 
-pub(super) fn members_set(remotes: PeerSetId, judgement: Judgement, family: Family) -> String {
-    let kind = match judgement {
+pub(super) fn members_set(id: PeerSetId, verdict: Judgement, family: Family) -> String {
+    let kind = match verdict {
         Judgement::Allow => 'h',
         Judgement::Undecided => 'u',
         Judgement::Deny => 'd',
     };
-    format!("{kind}{}_{remotes}", digit(family))
+    format!("{kind}{}_{id}", digit(family))
 }
 
-pub(super) fn ranges_map(remotes: PeerSetId, family: Family) -> String {
-    format!("n{}_{remotes}", digit(family))
+pub(super) fn ranges_map(id: PeerSetId, family: Family) -> String {
+    format!("n{}_{id}", digit(family))
 }
 
-/// The maps of an identity: by ports of the server, by those of both ends, and by types and codes of ICMP.
+/// The kinds of verdict map in which an identity looks up the peer set: by server port, by server and client port, or
+/// by ICMP type and code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PortMap {
     Server,
     Both,
-    Types,
+    Icmp,
 }
 
 impl PortMap {
-    pub(super) const ALL: [PortMap; 3] = [PortMap::Types, PortMap::Server, PortMap::Both];
+    pub(super) const ALL: [PortMap; 3] = [PortMap::Icmp, PortMap::Server, PortMap::Both];
 
     pub(super) fn name(self, identity: IdentityId) -> String {
         let kind = match self {
             PortMap::Server => 'p',
             PortMap::Both => 'c',
-            PortMap::Types => 'i',
+            PortMap::Icmp => 'i',
         };
         format!("{kind}_{identity}")
     }
 
-    /// The maps that an identity has. One is always there.
+    /// Returns the maps that an identity needs: always one port map, and an ICMP map if its rules match ICMP types.
     pub(super) fn of(row: &Identity) -> Vec<PortMap> {
-        let has_types = row.ports.iter().any(names_types);
+        let has_types = row.ports.iter().any(matches_icmp_types);
         let has_clients = row.ports.iter().any(|class| class.clients != PortClass::ALL);
         let by_port = if has_clients { PortMap::Both } else { PortMap::Server };
-        has_types.then_some(PortMap::Types).into_iter().chain([by_port]).collect()
+        has_types.then_some(PortMap::Icmp).into_iter().chain([by_port]).collect()
     }
 
-    /// The map of a class of ports among these of its identity.
-    pub(super) fn holding(maps: &[PortMap], class: &PortClass) -> PortMap {
-        if maps.contains(&PortMap::Types) && WITH_TYPES.contains(&class.protocol) {
-            return PortMap::Types;
+    /// Returns which of an identity's `maps` holds the given port class.
+    pub(super) fn for_class(maps: &[PortMap], class: &PortClass) -> PortMap {
+        if maps.contains(&PortMap::Icmp) && ICMP_PROTOCOLS.contains(&class.protocol) {
+            return PortMap::Icmp;
         }
-        maps.iter().copied().find(|map| *map != PortMap::Types).unwrap_or(PortMap::Server)
+        maps.iter().copied().find(|map| *map != PortMap::Icmp).unwrap_or(PortMap::Server)
     }
 
     pub(super) fn set(self, identity: IdentityId) -> Set {
@@ -85,42 +94,42 @@ impl PortMap {
         Set::new(self.name(identity), NFT_SET_MAP | NFT_SET_INTERVAL | NFT_SET_CONCAT, parts)
     }
 
-    /// Puts its key into the registers. What a packet says itself stands where its ports do: ICMP has type and code there, which
-    /// connection tracking keeps as the port that was called (`struct nf_conntrack_tuple`).
+    /// Loads the map's lookup key into the registers. In the packet, the ICMP type and code are at the offset of the
+    /// source port. Conntrack stores them as the original destination port (`struct nf_conntrack_tuple`).
     fn key(self, by_packet: bool) -> Vec<Attributes> {
         let client = |register| match by_packet {
             true => load(Field::SourcePort, register),
-            false => tracked(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_ORIGINAL), register),
+            false => ct_load(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_ORIGINAL), register),
         };
         let server = || match by_packet {
             true => load(Field::DestinationPort, 1),
-            false => tracked(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_REPLY), 1),
+            false => ct_load(NFT_CT_PROTO_SRC, Some(IP_CT_DIR_REPLY), 1),
         };
-        let protocol = if by_packet { load(Field::Protocol, 0) } else { tracked(NFT_CT_PROTOCOL, None, 0) };
+        let protocol = if by_packet { load(Field::Protocol, 0) } else { ct_load(NFT_CT_PROTOCOL, None, 0) };
         match self {
             PortMap::Server => vec![protocol, server()],
             PortMap::Both => vec![protocol, server(), client(2)],
-            PortMap::Types if by_packet => vec![protocol, client(1)],
-            PortMap::Types => vec![protocol, tracked(NFT_CT_PROTO_DST, Some(IP_CT_DIR_ORIGINAL), 1)],
+            PortMap::Icmp if by_packet => vec![protocol, client(1)],
+            PortMap::Icmp => vec![protocol, ct_load(NFT_CT_PROTO_DST, Some(IP_CT_DIR_ORIGINAL), 1)],
         }
     }
 }
 
-/// Whether a class tells messages of ICMP apart.
-fn names_types(class: &PortClass) -> bool {
-    WITH_TYPES.contains(&class.protocol) && (class.first, class.last) != PortClass::ALL
+/// Returns true if a port class matches only some ICMP types or codes.
+fn matches_icmp_types(class: &PortClass) -> bool {
+    ICMP_PROTOCOLS.contains(&class.protocol) && (class.first, class.last) != PortClass::ALL
 }
 
-/// The chain of remotes, or that of one of their tiers behind the first.
-pub(super) fn remotes_chain(remotes: PeerSetId, tier: usize) -> String {
-    if tier == 0 { format!("r_{remotes}") } else { format!("r_{remotes}_{tier}") }
+/// Returns the name of a peer set's first chain (`tier` 0), or of a tier chain that the first chain jumps to.
+pub(super) fn peer_set_chain(id: PeerSetId, tier: usize) -> String {
+    if tier == 0 { format!("r_{id}") } else { format!("r_{id}_{tier}") }
 }
 
 pub(super) fn identity_chain(stage: Stage, direction: Direction, identity: IdentityId) -> String {
     format!("{}{identity}", identity_prefix(stage, direction))
 }
 
-/// What the names of chains of identities begin with.
+/// Returns the name prefix of the identity chains for a stage and direction.
 pub(super) const fn identity_prefix(stage: Stage, direction: Direction) -> &'static str {
     match (stage, direction) {
         (Stage::Local, Direction::Ingress) => "in_",
@@ -141,139 +150,148 @@ const fn digit(family: Family) -> char {
     }
 }
 
-/// Whether a stage goes by what stands in a packet. Of later ones connection tracking knows the connection.
+/// Returns true if a stage matches on packet headers. The other stages run later and match on the conntrack entry.
 pub(super) const fn is_by_packet(stage: Stage) -> bool {
     matches!(stage, Stage::BeforeDnat | Stage::Untracked)
 }
 
-/// A set of addresses: ranges, and not a map to verdicts, as of such the kernel goes through all elements with each new rule.
+/// Returns the IPv4 and IPv6 interval sets for an address set. They are not verdict maps, because the kernel validates
+/// every element of a verdict map whenever a rule is added.
 pub(super) fn address_sets(id: AddressSetId) -> [Set; 2] {
-    Family::ALL.map(|family| Set::new(address_set_name(id, family), NFT_SET_INTERVAL, address(family)))
+    Family::ALL.map(|family| Set::new(address_set_name(id, family), NFT_SET_INTERVAL, address_key(family)))
 }
 
-/// What remotes are made of.
+/// The nftables sets and chains that implement one peer set.
 ///
-/// Members are in sets and not in a map to verdicts: of such the kernel goes through all elements whenever some rule or
-/// element that leads to a chain comes (net/netfilter/nft_lookup.c, `nft_lookup_validate`).
+/// Members are kept in one plain set per verdict rather than in a verdict map. The kernel validates every element of a
+/// verdict map whenever a rule or element that refers to a chain is added (net/netfilter/nft_lookup.c,
+/// `nft_lookup_validate`).
 #[derive(Debug, Clone)]
-pub(super) struct Others {
-    /// By what becomes of those in it.
+pub(super) struct PeerSetObjects {
+    /// The sets of member addresses, each with the verdict for its members.
     pub(super) members: Vec<(Judgement, Set)>,
-    /// Maps of ranges to verdicts; none if there are tiers.
+    /// The verdict maps for address ranges. Empty if the peer set has tiers.
     pub(super) ranges: Vec<Set>,
-    /// The first is led to, and jumps to the others.
+    /// The entry chain, followed by the tier chains that it jumps to.
     pub(super) chains: Vec<Chain>,
 }
 
-impl Others {
+impl PeerSetObjects {
     pub(super) fn sets(&self) -> impl Iterator<Item = &Set> {
         self.members.iter().map(|(_, set)| set).chain(&self.ranges)
     }
 }
 
-/// What becomes of members of their own. Only where a packet is all that is known may later stages decide.
-pub(super) const fn judgements(by_packet: bool) -> &'static [Judgement] {
+/// Returns the verdicts that members can have. Only stages that match on packet headers can leave the decision to a
+/// later stage.
+pub(super) const fn member_verdicts(by_packet: bool) -> &'static [Judgement] {
     match by_packet {
         true => &[Judgement::Allow, Judgement::Undecided, Judgement::Deny],
         false => &[Judgement::Allow, Judgement::Deny],
     }
 }
 
-/// Whether a peer set begins with the rules for stray frames.
+/// Returns true if a peer set's chain starts with the rules for stray frames (see [`strays`]).
 pub(super) fn has_receivers(by_packet: bool, direction: Direction) -> bool {
     direction == Direction::Egress && !by_packet
 }
 
-pub(super) fn remotes(row: &PeerSet) -> Others {
+pub(super) fn peer_set(row: &PeerSet) -> PeerSetObjects {
     let PeerSet { id, direction, by_packet, .. } = *row;
-    let other = |family| other_end(by_packet, direction, family);
-    let leads = |judgement| Leads::of(judgement, direction).end();
+    let peer = |family| peer_address(by_packet, direction, family);
+    let to_expression = |verdict| NftVerdict::of(verdict, direction).expression();
     let (mut members, mut ranges, mut rules) = (Vec::new(), Vec::new(), Vec::new());
     rules.extend(row.is_logged.then(|| log(by_packet, direction)));
     if has_receivers(by_packet, direction) {
         rules.extend(strays::by_receiver(id));
     }
-    // Members first: they may be within a range.
-    for judgement in judgements(by_packet).iter().copied() {
+    // Check members first, because a member's verdict overrides that of a range that contains it.
+    for verdict in member_verdicts(by_packet).iter().copied() {
         for family in Family::ALL {
-            let set = Set::new(members_set(id, judgement, family), 0, address(family));
-            rules.push(rule_if([other(family), vec![looked_up(&set.name)]].concat(), leads(judgement)));
-            members.push((judgement, set));
+            let set = Set::new(members_set(id, verdict, family), 0, address_key(family));
+            rules.push(rule_if([peer(family), vec![in_set(&set.name)]].concat(), to_expression(verdict)));
+            members.push((verdict, set));
         }
     }
-    let ends = |judgement: Option<Judgement>| vec![judgement.map_or_else(back, leads)];
+    let actions = |verdict: Option<Judgement>| vec![verdict.map_or_else(return_verdict, to_expression)];
     let mut chains = Vec::new();
     if let Some((last, before)) = row.tiers.split_last() {
-        // Somebody else may have set it.
-        rules.extend((!before.is_empty()).then(|| rule(expressions(&Statement::Unmark(ALLOWED)))));
-        let on_the_way = |judgement: Option<Judgement>| match judgement {
-            Some(Judgement::Allow) => [expressions(&Statement::Mark(ALLOWED)), vec![back()]].concat(),
-            judgement => ends(judgement),
+        // Clear the mark bit first, in case another program has set it.
+        rules.extend((!before.is_empty()).then(|| rule(expressions(&Statement::Unmark(TIER_ALLOWED)))));
+        let early_tier_actions = |verdict: Option<Judgement>| match verdict {
+            Some(Judgement::Allow) => {
+                [expressions(&Statement::Mark(TIER_ALLOWED)), vec![return_verdict()]].concat()
+            }
+            verdict => actions(verdict),
         };
         for (number, tier) in before.iter().enumerate() {
-            let name = remotes_chain(id, number + 1);
-            rules.extend([rule([jump(&name)]), is_allowed()]);
-            chains.push(Chain { name, rules: in_order(row, tier, on_the_way) });
+            let name = peer_set_chain(id, number + 1);
+            rules.extend([rule([jump(&name)]), return_if_allowed()]);
+            chains.push(Chain { name, rules: tier_rules(row, tier, early_tier_actions) });
         }
-        rules.extend(in_order(row, last, ends));
+        rules.extend(tier_rules(row, last, actions));
     } else {
         for family in Family::ALL {
-            let set = Set::new(ranges_map(id, family), NFT_SET_MAP | NFT_SET_INTERVAL, address(family));
-            rules.push(rule_if(other(family), mapped(&set.name)));
+            let set = Set::new(ranges_map(id, family), NFT_SET_MAP | NFT_SET_INTERVAL, address_key(family));
+            rules.push(rule_if(peer(family), verdict_map(&set.name)));
             ranges.push(set);
         }
-        rules.push(rule([leads(row.otherwise)]));
+        rules.push(rule([to_expression(row.otherwise)]));
     }
-    chains.insert(0, Chain { name: remotes_chain(id, 0), rules });
-    Others { members, ranges, chains }
+    chains.insert(0, Chain { name: peer_set_chain(id, 0), rules });
+    PeerSetObjects { members, ranges, chains }
 }
 
-/// How many rules of the first chain lead to tiers before the last one, whose own rules follow.
-pub(super) const fn leading_on(tiers: usize) -> usize {
+/// Returns how many rules the entry chain needs to call `tiers` tier chains: one to clear the mark bit, and two per
+/// tier. The rules of the last tier follow them directly.
+pub(super) const fn tier_jump_rules(tiers: usize) -> usize {
     if tiers == 0 { 0 } else { 1 + 2 * tiers }
 }
 
-/// A connection that the tier before allows goes back at once.
-fn is_allowed() -> Rule {
-    let was_marked = [Statement::Marked(ALLOWED), Statement::Unmark(ALLOWED)];
-    rule_if(was_marked.iter().flat_map(expressions).collect(), back())
+/// Returns the rule that follows the jump to a tier: if the tier allowed the connection, clear the mark bit and return.
+fn return_if_allowed() -> Rule {
+    let was_marked = [Statement::Marked(TIER_ALLOWED), Statement::Unmark(TIER_ALLOWED)];
+    rule_if(was_marked.iter().flat_map(expressions).collect(), return_verdict())
 }
 
-/// The rules of a tier, with what becomes of those in its sets, and of all others.
-fn in_order(
+/// Returns the rules of a tier: one per address set and IP family, then the tier's default. `actions` converts a
+/// verdict into the rule's final expressions.
+fn tier_rules(
     row: &PeerSet,
     tier: &PeerTier,
-    ends: impl Fn(Option<Judgement>) -> Vec<Attributes>,
+    actions: impl Fn(Option<Judgement>) -> Vec<Attributes>,
 ) -> Vec<Rule> {
-    let of_set = |(set, judgement): &(AddressSetId, Option<Judgement>)| {
+    let of_set = |(set, verdict): &(AddressSetId, Option<Judgement>)| {
         Family::ALL.map(|family| {
-            let is_in = vec![looked_up(&address_set_name(*set, family))];
-            rule([other_end(row.by_packet, row.direction, family), is_in, ends(*judgement)].concat())
+            let is_in = vec![in_set(&address_set_name(*set, family))];
+            rule([peer_address(row.by_packet, row.direction, family), is_in, actions(*verdict)].concat())
         })
     };
-    tier.steps.iter().flat_map(of_set).chain([rule(ends(tier.end))]).collect()
+    tier.steps.iter().flat_map(of_set).chain([rule(actions(tier.end))]).collect()
 }
 
-/// Tells of the first packet of a connection; what is not tracked has none.
+/// Returns the rule that logs new connections. Stages that match on packet headers log every packet they evaluate.
 fn log(by_packet: bool, direction: Direction) -> Rule {
     let is_first = if by_packet { Vec::new() } else { is_in_state(NEW) };
-    rule(is_first.into_iter().chain(logs(log_prefix(direction, false))))
+    rule(is_first.into_iter().chain(rate_limited_log(log_prefix(direction, false))))
 }
 
-/// The chain of an identity with these maps: from ports to remotes.
+/// Returns an identity's chain, which looks up the peer set in the given port maps and falls back to the default peer
+/// set.
 pub(super) fn identity(row: &Identity, maps: &[PortMap]) -> Chain {
     let by_packet = is_by_packet(row.stage);
-    let from_elsewhere = Family::ALL
-        .map(|family| rule([end(IP_CT_DIR_ORIGINAL, family, 0), not_in(&here_set(family)), back()]));
+    let skip_remote_clients = Family::ALL.map(|family| {
+        rule([ct_source(IP_CT_DIR_ORIGINAL, family, 0), not_in(&local_pods_set(family)), return_verdict()])
+    });
     let mut rules: Vec<Rule> = match (row.is_remote, row.direction) {
         (false, _) => Vec::new(),
-        (true, Direction::Ingress) => from_elsewhere.into(),
+        (true, Direction::Ingress) => skip_remote_clients.into(),
         (true, Direction::Egress) => vec![strays::skip_unicast()],
     };
     rules.extend(maps.iter().map(|map| Rule {
-        about: row.about.clone(),
-        ..rule_if(map.key(by_packet), mapped(&map.name(row.id)))
+        comment: row.about.clone(),
+        ..rule_if(map.key(by_packet), verdict_map(&map.name(row.id)))
     }));
-    rules.push(rule([goto(&remotes_chain(row.otherwise, 0))]));
+    rules.push(rule([goto(&peer_set_chain(row.otherwise, 0))]));
     Chain { name: identity_chain(row.stage, row.direction, row.id), rules }
 }

@@ -1,4 +1,5 @@
-//! What the kernel has of the table of policies, as rows. What is not as it would be written is no row.
+//! Reads the policy table from the kernel and converts it back to rows. An object that differs from what Tartan would
+//! write yields no row, and marks the table as damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,84 +13,88 @@ use tartan_model::{Family, IfName};
 
 use super::super::socket::Nftables;
 use super::super::uapi::*;
-use super::draft::in_table;
 use super::elements::{
-    Element, addresses_of, identity_of, judgement, leads, read_itself, read_judged, read_link, read_member,
-    read_now, read_open, read_own, read_ports, read_ranges, read_station, remotes_of, uncomment,
+    Element, addresses_of, decode_comment, decode_verdict, identity_of, peer_set_of, read_binding,
+    read_epoch, read_failsafe, read_hairpin, read_link, read_local_pod, read_member, read_ports, read_ranges,
+    read_station, stage_verdict,
 };
-use super::hosts::{self, Place};
+use super::hosts::{self, EvaluationPoint};
+use super::layout::{self, Chain, NftVerdict, Set};
 use super::peers::{self, PortMap};
-use super::shape::{self, Chain, Leads, Set};
-use super::{is_ours, same, strays};
+use super::transaction::in_table;
+use super::{compare, is_ours, strays};
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
-/// What was found in the table.
+/// The contents of the policy table, as read from the kernel.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    /// Whose it is, and its flags (NFTA_TABLE_OWNER, NFTA_TABLE_FLAGS).
+pub(super) struct TableContents {
+    /// The netlink port ID of the socket that owns the table, if any.
     pub(super) owner: Option<u32>,
     pub(super) flags: u32,
     pub(super) epoch: Option<Epoch>,
-    /// The stages at which links of the node are judged.
+    /// The host endpoint stages whose chains exist in the table.
     pub(super) stages: BTreeSet<Stage>,
-    /// All rows but that of the table itself.
+    /// All rows except the one that describes the table itself.
     pub(super) rows: Vec<PolicyRow>,
-    /// Whether there is anything else in it, or something is missing.
-    pub(super) is_strange: bool,
+    /// True if the table has missing, modified or unknown objects.
+    pub(super) is_damaged: bool,
 }
 
-/// None if there is no table.
+/// Reads the policy table. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// When the kernel cannot be read.
-pub(super) fn read(nft: &mut Nftables) -> Result<Option<Found>, KernelError> {
+/// Fails if nftables cannot be read.
+pub(super) fn read(nft: &mut Nftables) -> Result<Option<TableContents>, KernelError> {
     let all = Attributes::default;
     let tables = nft.dump(NFT_MSG_GETTABLE, TableFamily::Inet, &all(), |body| {
         is_ours(body).then(|| (number(body, NFTA_TABLE_OWNER), number(body, NFTA_TABLE_FLAGS).unwrap_or(0)))
     })?;
     let Some((owner, flags)) = tables.into_iter().next() else { return Ok(None) };
-    let mut reading =
-        Reading { nft, sets: BTreeMap::new(), chains: BTreeMap::new(), found: Found::default() };
-    (reading.found.owner, reading.found.flags) = (owner, flags);
-    reading.look()?;
-    reading.constant()?;
-    reading.judged()?;
-    reading.own()?;
-    for element in reading.elements(&strays::stations())?.unwrap_or_default() {
-        reading.take(read_station(&element).map(PolicyRow::Station));
+    let mut reader =
+        Reader { nft, sets: BTreeMap::new(), chains: BTreeMap::new(), found: TableContents::default() };
+    (reader.found.owner, reader.found.flags) = (owner, flags);
+    reader.dump_objects()?;
+    reader.static_objects()?;
+    reader.bindings()?;
+    reader.local_pods()?;
+    for element in reader.elements(&strays::stations())?.unwrap_or_default() {
+        reader.add_row(read_station(&element).map(PolicyRow::Station));
     }
-    reading.hosts()?;
-    let chains: Vec<String> = reading.chains.keys().cloned().collect();
+    reader.hosts()?;
+    let chains: Vec<String> = reader.chains.keys().cloned().collect();
     for name in chains {
-        if let Some(id) = remotes_of(&name) {
-            reading.remotes(id)?;
+        if let Some(id) = peer_set_of(&name) {
+            reader.peer_set(id)?;
         } else if let Some((stage, direction, id)) = identity_of(&name) {
-            reading.identity(stage, direction, id)?;
+            reader.identity(stage, direction, id)?;
         }
     }
-    let addresses: Vec<AddressSetId> = reading.sets.keys().filter_map(|name| addresses_of(name)).collect();
+    let addresses: Vec<AddressSetId> = reader.sets.keys().filter_map(|name| addresses_of(name)).collect();
     for id in addresses {
-        reading.addresses(id)?;
+        reader.addresses(id)?;
     }
-    // What was not taken out is not ours.
-    reading.found.is_strange |= !reading.sets.is_empty() || !reading.chains.is_empty();
-    Ok(Some(reading.found))
+    // Recognized sets and chains have been removed from `reader`, so any that remain are unknown.
+    reader.found.is_damaged |= !reader.sets.is_empty() || !reader.chains.is_empty();
+    Ok(Some(reader.found))
 }
 
-/// How many packets were refused in each direction, or in none, since the table was made.
+/// Returns the number of packets that each deny chain has dropped since the table was created, with the chain's
+/// direction.
 ///
 /// # Errors
-/// When the kernel cannot be read.
-pub(super) fn counted(nft: &mut Nftables) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
+/// Fails if nftables cannot be read.
+pub(super) fn deny_counters(nft: &mut Nftables) -> Result<Vec<(Option<Direction>, u64)>, KernelError> {
     let mut counted = Vec::new();
-    for (chain, direction) in shape::COUNTING {
+    for (chain, direction) in layout::DENY_CHAINS {
         let in_chain = in_table().text(NFTA_RULE_CHAIN, chain);
         let packets = nft.dump(NFT_MSG_GETRULE, TableFamily::Inet, &in_chain, |rule| {
-            // An older kernel may tell of other chains too (net/netfilter/nf_tables_api.c, `nf_tables_dump_rules`).
-            let is_it =
+            // Older kernels may also dump the rules of other chains (net/netfilter/nf_tables_api.c,
+            // `nf_tables_dump_rules`).
+            let is_match =
                 is_ours(rule) && wire::find(rule, NFTA_RULE_CHAIN).and_then(wire::text) == Some(chain);
-            wire::find(data_of(rule, "counter").filter(|_| is_it)?, NFTA_COUNTER_PACKETS).and_then(wire::long)
+            wire::find(data_of(rule, "counter").filter(|_| is_match)?, NFTA_COUNTER_PACKETS)
+                .and_then(wire::long)
         })?;
         counted.push((direction, packets.into_iter().fold(0, u64::saturating_add)));
     }
@@ -100,17 +105,17 @@ fn number(body: &[u8], kind: u16) -> Option<u32> {
     wire::find(body, kind).and_then(wire::short)
 }
 
-struct Reading<'a> {
+struct Reader<'a> {
     nft: &'a mut Nftables,
-    /// What the kernel told of sets that were not looked at yet.
+    /// The dumped sets that have not been recognized yet, by name.
     sets: BTreeMap<String, Vec<u8>>,
-    /// The same of chains, and their rules.
+    /// The dumped chains that have not been recognized yet, by name, each with its rules.
     chains: BTreeMap<String, (Vec<u8>, Vec<Vec<u8>>)>,
-    found: Found,
+    found: TableContents,
 }
 
-impl Reading<'_> {
-    fn look(&mut self) -> Result<(), KernelError> {
+impl Reader<'_> {
+    fn dump_objects(&mut self) -> Result<(), KernelError> {
         let named = |kind: u16| {
             move |body: &[u8]| {
                 let name = wire::text(wire::find(body, kind)?)?.to_owned();
@@ -130,27 +135,28 @@ impl Reading<'_> {
         Ok(())
     }
 
-    fn constant(&mut self) -> Result<(), KernelError> {
-        let epoch = match self.elements(&shape::now())?.as_deref() {
-            Some([element]) => read_now(element),
+    fn static_objects(&mut self) -> Result<(), KernelError> {
+        let epoch = match self.elements(&layout::epoch_set())?.as_deref() {
+            Some([element]) => read_epoch(element),
             _ => None,
         };
         self.found.epoch = epoch;
-        self.found.is_strange |= epoch.is_none();
+        self.found.is_damaged |= epoch.is_none();
         let has = |stage: &Stage| self.chains.contains_key(hosts::entry(*stage));
         self.found.stages = Stage::ALL.into_iter().filter(has).collect();
-        for chain in shape::chains(epoch.unwrap_or(Epoch::LAST), &self.found.stages) {
+        for chain in layout::chains(epoch.unwrap_or(Epoch::LAST), &self.found.stages) {
             let is_same = self.take_chain(&chain);
-            self.found.is_strange |= !is_same;
+            self.found.is_damaged |= !is_same;
         }
         Ok(())
     }
 
-    /// The elements of a set that is as it should be.
+    /// Dumps a set's elements and marks the set as recognized. Returns `None` if the set is missing or its definition
+    /// differs.
     fn elements(&mut self, set: &Set) -> Result<Option<Vec<Element>>, KernelError> {
-        let is_same = self.sets.get(&set.name).is_some_and(|body| same::is_set(set, body));
+        let is_same = self.sets.get(&set.name).is_some_and(|body| compare::set_matches(set, body));
         if !is_same {
-            self.found.is_strange = true;
+            self.found.is_damaged = true;
             return Ok(None);
         }
         self.sets.remove(&set.name);
@@ -165,107 +171,108 @@ impl Reading<'_> {
             },
         )?;
         let all: Vec<Option<Element>> = lists.into_iter().flatten().collect();
-        self.found.is_strange |= all.iter().any(Option::is_none);
+        self.found.is_damaged |= all.iter().any(Option::is_none);
         Ok(Some(all.into_iter().flatten().collect()))
     }
 
-    /// Whether a chain is there and as it should be.
+    /// Returns true if the chain exists with exactly the expected rules.
     fn has(&self, chain: &Chain) -> bool {
-        self.chains.get(&chain.name).is_some_and(|(body, rules)| same::is_chain(chain, body, rules))
+        self.chains.get(&chain.name).is_some_and(|(body, rules)| compare::chain_matches(chain, body, rules))
     }
 
-    /// The same; it is not looked at again then.
+    /// Marks a chain as recognized and returns true, if it exists with exactly the expected rules.
     fn take_chain(&mut self, chain: &Chain) -> bool {
         self.has(chain) && self.chains.remove(&chain.name).is_some()
     }
 
-    /// Puts a row in if there is one.
-    fn take(&mut self, row: Option<PolicyRow>) {
-        self.found.is_strange |= row.is_none();
+    /// Adds a decoded row. `None` means that decoding failed, and marks the table as damaged.
+    fn add_row(&mut self, row: Option<PolicyRow>) {
+        self.found.is_damaged |= row.is_none();
         self.found.rows.extend(row);
     }
 
-    fn judged(&mut self) -> Result<(), KernelError> {
-        for set in shape::sets() {
+    fn bindings(&mut self) -> Result<(), KernelError> {
+        for set in layout::sets() {
             for direction in Direction::ALL {
-                if !Family::ALL.map(|family| shape::judged_map(direction, family)).contains(&set.name) {
+                if !Family::ALL.map(|family| layout::identity_map(direction, family)).contains(&set.name) {
                     continue;
                 }
                 for element in self.elements(&set)?.unwrap_or_default() {
-                    self.take(read_judged(direction, &element).map(PolicyRow::Judged));
+                    self.add_row(read_binding(direction, &element).map(PolicyRow::Judged));
                 }
             }
         }
         Ok(())
     }
 
-    fn own(&mut self) -> Result<(), KernelError> {
+    fn local_pods(&mut self) -> Result<(), KernelError> {
         for family in Family::ALL {
             let mut read = |name: String, read: fn(&Element) -> Option<IpAddr>| {
-                let set = shape::sets().into_iter().find(|set| set.name == name);
+                let set = layout::sets().into_iter().find(|set| set.name == name);
                 let Some(set) = set else { return Ok(Vec::new()) };
                 let elements = self.elements(&set)?.unwrap_or_default();
                 Ok::<_, KernelError>(elements.iter().map(read).collect())
             };
-            let here: Vec<Option<IpAddr>> = read(shape::here_set(family), read_own)?;
-            let own: BTreeSet<Option<IpAddr>> = read(shape::own_set(family), read_own)?.into_iter().collect();
-            let itself = read(shape::itself_set(family), read_itself)?.into_iter().collect();
+            let local: Vec<Option<IpAddr>> = read(layout::local_pods_set(family), read_local_pod)?;
+            let own: BTreeSet<Option<IpAddr>> =
+                read(layout::isolated_set(family), read_local_pod)?.into_iter().collect();
+            let hairpin = read(layout::hairpin_set(family), read_hairpin)?.into_iter().collect();
             let to_node: BTreeSet<Option<IpAddr>> =
-                read(shape::to_node_set(family), read_own)?.into_iter().collect();
-            self.found.is_strange |= own != itself;
+                read(layout::to_node_set(family), read_local_pod)?.into_iter().collect();
+            self.found.is_damaged |= own != hairpin;
             let (mut isolated, mut judged_to_node) = (0, 0);
-            for address in here {
+            for address in local {
                 let is_isolated = own.contains(&address);
                 let is_judged_to_node = to_node.contains(&address);
                 isolated += usize::from(is_isolated);
                 judged_to_node += usize::from(is_judged_to_node);
                 let own = |address| PolicyRow::Own(Own { address, is_isolated, is_judged_to_node });
-                self.take(address.map(own));
+                self.add_row(address.map(own));
             }
-            self.found.is_strange |= isolated != own.len() || judged_to_node != to_node.len();
+            self.found.is_damaged |= isolated != own.len() || judged_to_node != to_node.len();
         }
         Ok(())
     }
 
-    /// Links of the node, and the connections that are open in any case.
+    /// Reads the host endpoints and the failsafe rules.
     fn hosts(&mut self) -> Result<(), KernelError> {
         let stages = self.found.stages.clone();
-        for place in Place::of(&stages) {
-            let links = self.elements(&place.links())?.unwrap_or_default();
+        for point in EvaluationPoint::of(&stages) {
+            let links = self.elements(&point.links())?.unwrap_or_default();
             for element in links {
-                match read_link(place, &element) {
-                    Some(link) => self.link(place, Some(link))?,
-                    None => self.found.is_strange = true,
+                match read_link(point, &element) {
+                    Some(link) => self.link(point, Some(link))?,
+                    None => self.found.is_damaged = true,
                 }
             }
-            if !self.take_chain(&place.unjudged()) {
-                self.link(place, None)?;
+            if !self.take_chain(&point.default_chain()) {
+                self.link(point, None)?;
             }
         }
         for direction in Direction::ALL.into_iter().filter(|_| !stages.is_empty()) {
             for family in Family::ALL {
-                for element in self.elements(&hosts::open_set(direction, family))?.unwrap_or_default() {
-                    self.take(read_open(direction, &element).map(PolicyRow::Open));
+                for element in self.elements(&hosts::failsafe_set(direction, family))?.unwrap_or_default() {
+                    self.add_row(read_failsafe(direction, &element).map(PolicyRow::Open));
                 }
             }
         }
         Ok(())
     }
 
-    fn link(&mut self, place: Place, interface: Option<IfName>) -> Result<(), KernelError> {
-        let Place { stage, direction } = place;
-        let rule = self.chains.get(&place.chain_of(interface.as_ref())).and_then(|(_, rules)| rules.last());
+    fn link(&mut self, point: EvaluationPoint, interface: Option<IfName>) -> Result<(), KernelError> {
+        let EvaluationPoint { stage, direction } = point;
+        let rule = self.chains.get(&point.chain_of(interface.as_ref())).and_then(|(_, rules)| rules.last());
         let identity = rule.and_then(|rule| goes_to(rule)).and_then(|chain| identity_of(&chain));
         let about = rule.and_then(|rule| comment_of(rule));
         let Some(((.., otherwise), about)) = identity.zip(about) else {
-            self.found.is_strange = true;
+            self.found.is_damaged = true;
             return Ok(());
         };
         let row = HostJudged { stage, direction, interface, own: Vec::new(), otherwise, about };
         let (maps, chain) = hosts::link(&row);
         let is_same = self.take_chain(&chain);
-        let to_identity = |leads: Option<&Leads>| match leads {
-            Some(Leads::Goto(chain)) => identity_of(chain).map(|(.., id)| id),
+        let to_identity = |nft_verdict: Option<&NftVerdict>| match nft_verdict {
+            Some(NftVerdict::Goto(chain)) => identity_of(chain).map(|(.., id)| id),
             _ => None,
         };
         let mut own = Some(Vec::new());
@@ -273,81 +280,86 @@ impl Reading<'_> {
             let some = self.elements(map)?.and_then(|elements| read_ranges(elements, to_identity));
             own = own.zip(some).map(|(all, some)| [all, some].concat());
         }
-        self.take(own.filter(|_| is_same).map(|own| PolicyRow::HostJudged(HostJudged { own, ..row })));
+        self.add_row(own.filter(|_| is_same).map(|own| PolicyRow::HostJudged(HostJudged { own, ..row })));
         Ok(())
     }
 
     fn addresses(&mut self, id: AddressSetId) -> Result<(), KernelError> {
         let mut ranges = Some(Vec::new());
         for set in &peers::address_sets(id) {
-            let leads_nowhere = |leads: Option<&Leads>| leads.is_none().then_some(());
-            let some = self.elements(set)?.and_then(|elements| read_ranges(elements, leads_nowhere));
+            let without_verdict = |nft_verdict: Option<&NftVerdict>| nft_verdict.is_none().then_some(());
+            let some = self.elements(set)?.and_then(|elements| read_ranges(elements, without_verdict));
             ranges = ranges.zip(some).map(|(all, some)| [all, some].concat());
         }
         let row = ranges.map(|ranges| {
             let ranges = ranges.into_iter().map(|(first, last, ())| (first, last)).collect();
             PolicyRow::AddressSet(AddressSet { id, ranges })
         });
-        self.take(row);
+        self.add_row(row);
         Ok(())
     }
 
-    fn remotes(&mut self, id: PeerSetId) -> Result<(), KernelError> {
-        let shapes = Direction::ALL.into_iter().filter_map(|direction| self.remotes_like(id, direction));
-        let mut shapes = shapes.map(|row| (peers::remotes(&row), row));
-        let Some((others, mut row)) = shapes.find(|(others, _)| others.chains.iter().all(|it| self.has(it)))
+    fn peer_set(&mut self, id: PeerSetId) -> Result<(), KernelError> {
+        let candidates =
+            Direction::ALL.into_iter().filter_map(|direction| self.guess_peer_set(id, direction));
+        let mut candidates = candidates.map(|row| (peers::peer_set(&row), row));
+        let Some((objects, mut row)) =
+            candidates.find(|(objects, _)| objects.chains.iter().all(|it| self.has(it)))
         else {
             return Ok(());
         };
-        others.chains.iter().for_each(|chain| drop(self.chains.remove(&chain.name)));
-        let mut known = BTreeSet::new();
-        for (judgement, set) in &others.members {
+        objects.chains.iter().for_each(|chain| drop(self.chains.remove(&chain.name)));
+        let mut seen = BTreeSet::new();
+        for (verdict, set) in &objects.members {
             for element in self.elements(set)?.unwrap_or_default() {
-                let row = read_member(id, *judgement, &element);
-                let is_new = row.as_ref().is_none_or(|row| known.insert(row.address));
-                // Who is in two sets is judged by the first.
-                self.found.is_strange |= !is_new;
+                let row = read_member(id, *verdict, &element);
+                let is_new = row.as_ref().is_none_or(|row| seen.insert(row.address));
+                // If an address is in two sets, the first one determines its verdict.
+                self.found.is_damaged |= !is_new;
                 if is_new {
-                    self.take(row.map(PolicyRow::PeerSetEntry));
+                    self.add_row(row.map(PolicyRow::PeerSetEntry));
                 }
             }
         }
         let direction = row.direction;
         let mut ranges = Some(Vec::new());
-        for set in &others.ranges {
+        for set in &objects.ranges {
             let some = self.elements(set)?.and_then(|elements| {
-                read_ranges(elements, |leads: Option<&Leads>| judgement(leads?, direction))
+                read_ranges(elements, |nft_verdict: Option<&NftVerdict>| {
+                    stage_verdict(nft_verdict?, direction)
+                })
             });
             ranges = ranges.zip(some).map(|(all, some)| [all, some].concat());
         }
-        self.take(ranges.map(|ranges| {
+        self.add_row(ranges.map(|ranges| {
             row.ranges = ranges;
             PolicyRow::PeerSet(row)
         }));
         Ok(())
     }
 
-    /// Remotes of a direction whose chains may be those that are there.
-    fn remotes_like(&self, id: PeerSetId, direction: Direction) -> Option<PeerSet> {
+    /// Infers a peer set from its dumped chains, assuming the given direction. The caller verifies the guess by
+    /// comparing the chains.
+    fn guess_peer_set(&self, id: PeerSetId, direction: Direction) -> Option<PeerSet> {
         let has = |set: String| self.sets.contains_key(&set);
         let by_packet = has(peers::members_set(id, Judgement::Undecided, Family::Ipv4));
-        let (_, first) = self.chains.get(&peers::remotes_chain(id, 0))?;
+        let (_, first) = self.chains.get(&peers::peer_set_chain(id, 0))?;
         let is_logged = first.first().is_some_and(|rule| data_of(rule, "log").is_some());
-        // Each set of members has a rule before all others.
+        // Count the rules that precede the tiers: logging, stray frames, and one rule per member set.
         let receivers = if peers::has_receivers(by_packet, direction) { strays::BY_RECEIVER } else { 0 };
         let before =
-            usize::from(is_logged) + receivers + peers::judgements(by_packet).len() * Family::ALL.len();
+            usize::from(is_logged) + receivers + peers::member_verdicts(by_packet).len() * Family::ALL.len();
         let mut tiers = Vec::new();
         if !has(peers::ranges_map(id, Family::Ipv4)) {
-            while let Some((_, rules)) = self.chains.get(&peers::remotes_chain(id, tiers.len() + 1)) {
+            while let Some((_, rules)) = self.chains.get(&peers::peer_set_chain(id, tiers.len() + 1)) {
                 tiers.push(read_tier(rules, direction, false)?);
             }
-            let own = first.get(before + peers::leading_on(tiers.len())..)?;
+            let own = first.get(before + peers::tier_jump_rules(tiers.len())..)?;
             tiers.push(read_tier(own, direction, true)?);
         }
         let otherwise = match tiers.last() {
             Some(PeerTier { end, .. }) => (*end)?,
-            None => judgement(&verdict_of(first.last()?)?, direction)?,
+            None => stage_verdict(&verdict_of(first.last()?)?, direction)?,
         };
         Some(PeerSet { id, direction, by_packet, is_logged, ranges: Vec::new(), otherwise, tiers })
     }
@@ -359,9 +371,9 @@ impl Reading<'_> {
             return Ok(());
         };
         let about = rules.iter().rev().nth(1).map_or(Some(String::new()), |rule| comment_of(rule));
-        let otherwise = rules.last().and_then(|rule| goes_to(rule)).and_then(|chain| remotes_of(&chain));
+        let otherwise = rules.last().and_then(|rule| goes_to(rule)).and_then(|chain| peer_set_of(&chain));
         let Some((about, otherwise)) = about.zip(otherwise) else { return Ok(()) };
-        let shaped = |is_remote| Identity {
+        let candidate = |is_remote| Identity {
             id,
             direction,
             stage,
@@ -370,7 +382,7 @@ impl Reading<'_> {
             about: about.clone(),
             is_remote,
         };
-        let mut rows = [false, true].map(shaped).into_iter();
+        let mut rows = [false, true].map(candidate).into_iter();
         let Some(mut row) = rows.find(|row| self.take_chain(&peers::identity(row, &maps))) else {
             return Ok(());
         };
@@ -386,46 +398,49 @@ impl Reading<'_> {
             row.ports = classes;
             row
         });
-        // A map that nothing needs would not be written.
-        self.take(row.filter(|row| PortMap::of(row) == maps).map(PolicyRow::Identity));
+        // Reject the identity if it has a port map that Tartan would not have written.
+        self.add_row(row.filter(|row| PortMap::of(row) == maps).map(PolicyRow::Identity));
         Ok(())
     }
 }
 
-/// The rules of a tier. Before the last one a connection goes back in any case, and is marked if it may be.
+/// Decodes the rules of a tier. In all tiers but the last, both "allow" and "pass to the next tier" end in `return`;
+/// they differ in that "allow" also sets a bit in the packet mark.
 fn read_tier(rules: &[Vec<u8>], direction: Direction, is_last: bool) -> Option<PeerTier> {
-    let becomes = |rule: &[u8]| match verdict_of(rule)? {
-        Leads::Return if !is_last && data_of(rule, "bitwise").is_none() => Some(None),
-        leads => judgement(&leads, direction).map(Some),
+    let verdict_for = |rule: &[u8]| match verdict_of(rule)? {
+        NftVerdict::Return if !is_last && data_of(rule, "bitwise").is_none() => Some(None),
+        nft_verdict => stage_verdict(&nft_verdict, direction).map(Some),
     };
     let (end, steps) = rules.split_last()?;
-    // Each set has a rule for each family.
+    // Each address set has one rule per IP family, so read only the first of each pair.
     let steps = steps.iter().step_by(Family::ALL.len()).map(|rule| {
         let set = wire::text(wire::find(data_of(rule, "lookup")?, NFTA_LOOKUP_SET)?)?;
-        Some((addresses_of(set)?, becomes(rule)?))
+        Some((addresses_of(set)?, verdict_for(rule)?))
     });
-    Some(PeerTier { steps: steps.collect::<Option<_>>()?, end: becomes(end)? })
+    Some(PeerTier { steps: steps.collect::<Option<_>>()?, end: verdict_for(end)? })
 }
 
-/// What is said of a rule for people.
+/// Returns a rule's comment: empty if it has none, or `None` if its user data is not a valid comment.
 fn comment_of(rule: &[u8]) -> Option<String> {
-    wire::find(rule, NFTA_RULE_USERDATA).map_or(Some(String::new()), uncomment)
+    wire::find(rule, NFTA_RULE_USERDATA).map_or(Some(String::new()), decode_comment)
 }
 
-/// The chain that a rule goes on in.
+/// Returns the target chain of a rule that ends in `goto`.
 fn goes_to(rule: &[u8]) -> Option<String> {
     match verdict_of(rule)? {
-        Leads::Goto(chain) => Some(chain),
+        NftVerdict::Goto(chain) => Some(chain),
         _ => None,
     }
 }
 
-/// Where a rule leads.
-fn verdict_of(rule: &[u8]) -> Option<Leads> {
-    leads(wire::find(wire::find(data_of(rule, "immediate")?, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VERDICT)?)
+fn verdict_of(rule: &[u8]) -> Option<NftVerdict> {
+    decode_verdict(wire::find(
+        wire::find(data_of(rule, "immediate")?, NFTA_IMMEDIATE_DATA)?,
+        NFTA_DATA_VERDICT,
+    )?)
 }
 
-/// What is said of the first expression of a rule that has this name.
+/// Returns the attributes of the rule's first expression of the given type.
 fn data_of<'a>(rule: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let expressions =
         wire::attributes(wire::find(rule, NFTA_RULE_EXPRESSIONS)?).map(|(_, expression)| expression);

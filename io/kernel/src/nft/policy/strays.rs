@@ -1,8 +1,9 @@
-//! Rules for packets that reach a pod without being addressed to it: broadcasts, multicast, and other addresses.
+//! Policy rules for *stray* frames: frames that reach a bridged pod without being addressed to it, such as broadcasts,
+//! multicast, and unicast to other IP addresses.
 //!
-//! The bridge tags such a frame once for each port ([`tartan_dataplane::receiver_tag`]). It is evaluated like a unicast packet to that
-//! port's pod: by the sender's egress policies and by the receiver's ingress policies. All copies of a frame share one conntrack
-//! entry, so no verdict is kept there, and each packet is evaluated.
+//! The bridge tags each copy of such a frame with the receiving port ([`tartan_dataplane::receiver_tag`]). The copy is
+//! evaluated like a unicast packet to that port's pod: against the sender's egress policies and the receiver's ingress
+//! policies. All copies share one conntrack entry, so the verdict is not cached there and every packet is evaluated.
 
 use std::borrow::Cow;
 
@@ -13,17 +14,20 @@ use tartan_model::{Family, Mac};
 
 use super::super::encode::load;
 use super::super::uapi::*;
-use super::peers::members_set;
-use super::shape::{Chain, DENY_ODD, ODD, Rule, Set, among_neighbors, deny, here_set, judged_map, own_set};
-use super::terms::{
-    INVALID, RELATED, UNTRACKED, accept, all_of, back, end, goes, goto, in_header, is_in_state, looked_up,
-    mapped, not_in, rule, rule_if,
+use super::expr::{
+    INVALID, RELATED, UNTRACKED, accept, ct_source, encode_statements, goto, has_direction, header_address,
+    in_set, is_in_state, not_in, return_verdict, rule, rule_if, verdict_map,
 };
+use super::layout::{
+    Chain, DENY_OTHER, NO_CONNECTION, Rule, Set, deny_chain, identity_map, isolated_set, local_pods_set,
+    neighbor_discovery,
+};
+use super::peers::members_set;
 use crate::wire::Attributes;
 
-/// The set of the senders whose policies are known.
+/// Name of the set of MAC addresses of the bridged pods whose policies are in this table.
 pub(super) const STATIONS: &str = "stations";
-/// How many rules [`by_receiver`] returns.
+/// Number of rules that [`by_receiver`] returns.
 pub(super) const BY_RECEIVER: usize = 2;
 
 const ENTRY: &str = "stray";
@@ -34,14 +38,14 @@ pub(super) fn stations() -> Set {
     Set::new(STATIONS.into(), 0, &[(TYPE_ETHERADDR, 6)])
 }
 
-/// The first rule of the hook `forward`.
+/// Returns the first rule of the forward chain, which sends stray frames to their own chain.
 pub(super) fn entry() -> Rule {
-    rule_if(all_of(&[Statement::Marked(STRAY)]), goto(ENTRY))
+    rule_if(encode_statements(&[Statement::Marked(STRAY)]), goto(ENTRY))
 }
 
 pub(super) fn chains() -> [Chain; 2] {
-    let is_isolated = vec![tag(), looked_up(&own_set(Family::Ipv4))];
-    let untracked = vec![rule_if(is_isolated, goto(DENY_ODD)), rule([goto(ODD)])];
+    let is_isolated = vec![tag(), in_set(&isolated_set(Family::Ipv4))];
+    let untracked = vec![rule_if(is_isolated, goto(DENY_OTHER)), rule([goto(NO_CONNECTION)])];
     [
         Chain { name: UNTRACKED_CHAIN.into(), rules: untracked },
         Chain { name: ENTRY.into(), rules: evaluate() },
@@ -49,66 +53,94 @@ pub(super) fn chains() -> [Chain; 2] {
 }
 
 fn evaluate() -> Vec<Rule> {
-    // The sender's node has left its egress policies to this one, which does not know them yet. All nodes send as the gateway.
+    // The sender's node relies on this node to apply the sender's egress policies, so drop frames from senders whose
+    // policies are not known here yet. The gateway's MAC address is exempt, because all nodes send from it.
     let is_unknown = [
         Statement::Not(Field::EtherSource, Cow::Owned(Mac::GATEWAY.bytes().into())),
         Statement::NotIn(STATIONS, vec![Field::EtherSource]),
     ];
     let into_tunnel = Statement::Is(Field::Priority, Cow::Owned(TUNNEL_TAG.octets().into()));
-    let mut rules = Vec::from(among_neighbors());
+    let mut rules = Vec::from(neighbor_discovery());
     rules.extend([
         group_membership(),
-        rule_if(all_of(&is_unknown), goto(DENY_ODD)),
+        rule_if(encode_statements(&is_unknown), goto(DENY_OTHER)),
         rule_if(is_in_state(UNTRACKED), goto(UNTRACKED_CHAIN)),
-        // The client of such a packet's connection is not its sender.
-        rule_if(is_in_state(INVALID | RELATED), goto(DENY_ODD)),
-        rule_if(goes(IP_CT_DIR_REPLY), goto(DENY_ODD)),
-        rule_if(all_of(&[into_tunnel]), accept()),
-        rule([tag(), not_in(&here_set(Family::Ipv4)), goto(DENY_ODD)]),
+        // For these packets and for replies, the sender is not the client that conntrack records, so the wrong pod's
+        // egress policies would be applied.
+        rule_if(is_in_state(INVALID | RELATED), goto(DENY_OTHER)),
+        rule_if(has_direction(IP_CT_DIR_REPLY), goto(DENY_OTHER)),
+        rule_if(encode_statements(&[into_tunnel]), accept()),
+        rule([tag(), not_in(&local_pods_set(Family::Ipv4)), goto(DENY_OTHER)]),
     ]);
-    let egress =
-        |family| rule([end(IP_CT_DIR_ORIGINAL, family, 0), mapped(&judged_map(Direction::Egress, family))]);
+    let egress = |family| {
+        rule([
+            ct_source(IP_CT_DIR_ORIGINAL, family, 0),
+            verdict_map(&identity_map(Direction::Egress, family)),
+        ])
+    };
     rules.extend(Family::ALL.map(egress));
-    rules.push(rule([tag(), mapped(&judged_map(Direction::Ingress, Family::Ipv4))]));
+    rules.push(rule([tag(), verdict_map(&identity_map(Direction::Ingress, Family::Ipv4))]));
     rules
 }
 
-/// Accepts IGMP (RFC 3376). Its counterpart for IPv6 is part of [`among_neighbors`].
+/// Accepts IGMP (RFC 3376). MLD, its IPv6 counterpart, is accepted by [`neighbor_discovery`].
 pub(super) fn group_membership() -> Rule {
     let is = |field, value: &'static [u8]| Statement::Is(field, Cow::Borrowed(value));
-    rule_if(all_of(&[is(Field::Nfproto, &[NFPROTO_IPV4]), is(Field::Protocol, &[IPPROTO_IGMP])]), accept())
+    rule_if(
+        encode_statements(&[is(Field::Nfproto, &[NFPROTO_IPV4]), is(Field::Protocol, &[IPPROTO_IGMP])]),
+        accept(),
+    )
 }
 
-/// The rules of an egress peer set for stray frames. The receiver is the peer, and it has an entry if it is allowed.
+/// Returns the rules of an egress peer set for stray frames. The peer is the receiving pod, and the frame is denied
+/// unless that pod's tag is among the allowed members.
 pub(super) fn by_receiver(peers: PeerSetId) -> [Rule; BY_RECEIVER] {
-    let is_stray = || all_of(&[Statement::Marked(STRAY)]);
-    let is_allowed = vec![tag(), looked_up(&members_set(peers, Judgement::Allow, Family::Ipv4))];
-    [rule_if([is_stray(), is_allowed].concat(), back()), rule_if(is_stray(), goto(deny(Direction::Egress)))]
+    let is_stray = || encode_statements(&[Statement::Marked(STRAY)]);
+    let is_allowed = vec![tag(), in_set(&members_set(peers, Judgement::Allow, Family::Ipv4))];
+    [
+        rule_if([is_stray(), is_allowed].concat(), return_verdict()),
+        rule_if(is_stray(), goto(deny_chain(Direction::Egress))),
+    ]
 }
 
-/// The first rule of a remote pod's egress identity: its own node has evaluated what it sends by unicast.
+/// Returns the first rule of a remote pod's egress identity. It skips unicast packets, which the pod's own node has
+/// already evaluated.
 pub(super) fn skip_unicast() -> Rule {
-    rule_if(all_of(&[Statement::Unmarked(STRAY), Statement::Is(Field::PacketType, UNICAST)]), back())
+    rule_if(
+        encode_statements(&[Statement::Unmarked(STRAY), Statement::Is(Field::PacketType, UNICAST)]),
+        return_verdict(),
+    )
 }
 
-/// Evaluates a remote pod's broadcast or multicast packet that this node itself receives.
+/// Applies a remote pod's egress policies to its broadcast and multicast packets that this node itself receives.
 pub(super) fn to_node(family: Family) -> Rule {
-    let is_for_many = all_of(&[Statement::Not(Field::PacketType, UNICAST)]);
-    let client = || end(IP_CT_DIR_ORIGINAL, family, 0);
-    let is_remote = vec![client(), not_in(&here_set(family))];
-    rule([is_for_many, is_remote, vec![client(), mapped(&judged_map(Direction::Egress, family))]].concat())
+    let is_for_many = encode_statements(&[Statement::Not(Field::PacketType, UNICAST)]);
+    let client = || ct_source(IP_CT_DIR_ORIGINAL, family, 0);
+    let is_remote = vec![client(), not_in(&local_pods_set(family))];
+    rule(
+        [is_for_many, is_remote, vec![client(), verdict_map(&identity_map(Direction::Egress, family))]]
+            .concat(),
+    )
 }
 
-/// Evaluates a packet that a route leads through a local pod, as its next hop, by that pod's ingress policies.
+/// Applies a local pod's ingress policies to packets that are routed through that pod as their next hop.
 pub(super) fn through_pod(family: Family) -> Rule {
     let next_hop = || load(if family == Family::Ipv4 { Field::Ipv4NextHop } else { Field::Ipv6NextHop }, 0);
-    let is_for_other =
-        [in_header(false, family), vec![not_in(&here_set(family))], goes(IP_CT_DIR_ORIGINAL)].concat();
-    let by_pod = vec![next_hop(), looked_up(&here_set(family))];
-    rule([is_for_other, by_pod, vec![next_hop(), mapped(&judged_map(Direction::Ingress, family))]].concat())
+    let is_for_other = [
+        header_address(false, family),
+        vec![not_in(&local_pods_set(family))],
+        has_direction(IP_CT_DIR_ORIGINAL),
+    ]
+    .concat();
+    let by_pod = vec![next_hop(), in_set(&local_pods_set(family))];
+    rule(
+        [is_for_other, by_pod, vec![next_hop(), verdict_map(&identity_map(Direction::Ingress, family))]]
+            .concat(),
+    )
 }
 
-/// Loads the receiver's tag into the first register.
+/// Loads the tag that identifies the receiving pod into the first register. The bridge stores it in the packet's
+/// priority.
 fn tag() -> Attributes {
     load(Field::Priority, 0)
 }

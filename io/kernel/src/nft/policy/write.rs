@@ -1,4 +1,4 @@
-//! From steps to transactions: in place, or the whole table anew.
+//! Translates row changes into a transaction that either updates the policy table in place or recreates it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,62 +9,64 @@ use tartan_dataplane::policy::{
 use tartan_dataplane::{Key, Notice, Row, Step};
 
 use super::super::socket::Batch;
-use super::draft::{Draft, For};
-use super::elements::{addresses, host_judged, judged, member, now, open, own, ports, ranges, station};
-use super::hosts::{self, Place};
+use super::elements::{
+    addresses, binding, epoch_element, failsafe, host_endpoint, local_pod, member, ports, ranges, station,
+};
+use super::hosts::{self, EvaluationPoint};
+use super::layout::{self, Chain, Set};
 use super::peers::{self, PortMap};
-use super::read::Found;
-use super::shape::{self, Chain, Set};
+use super::read::TableContents;
+use super::transaction::{Origin, Transaction};
 
-/// How a transaction is written.
+/// Options for building a transaction. They are varied when a rejected transaction is retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Way {
-    /// The flags of the table.
+pub(super) struct WriteMode {
+    /// The table flags (`NFT_TABLE_F_*`).
     pub(super) flags: u32,
-    /// Whether the table is made anew, with the rows that it has.
-    pub(super) anew: bool,
-    /// Whether each element has a message of its own, so that it is known which one is refused.
-    pub(super) each: bool,
+    /// True to delete the table and recreate it with its current rows, instead of updating it in place.
+    pub(super) recreate: bool,
+    /// True to send each set element in its own message, so that an error identifies the element.
+    pub(super) one_per_message: bool,
 }
 
-/// What is to be done: the row to be, and the one that is there.
+/// A change to one row. `new` is `None` for a removal, and `old` is `None` for a creation.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Todo<'a> {
-    pub(super) put: Option<&'a PolicyRow>,
-    pub(super) was: Option<&'a PolicyRow>,
+pub(super) struct RowChange<'a> {
+    pub(super) new: Option<&'a PolicyRow>,
+    pub(super) old: Option<&'a PolicyRow>,
 }
 
-impl<'a> Todo<'a> {
-    pub(super) fn of(step: &'a Step) -> Option<Todo<'a>> {
-        let (put, was) = match step {
+impl<'a> RowChange<'a> {
+    pub(super) fn of(step: &'a Step) -> Option<RowChange<'a>> {
+        let (new, old) = match step {
             Step::Create { row: Row::Policy(row) } => (Some(row), None),
             Step::Change { from: Row::Policy(from), to: Row::Policy(to) } => (Some(to), Some(from)),
             Step::Remove { row: Row::Policy(row) } => (None, Some(row)),
             _ => return None,
         };
-        Some(Todo { put, was })
+        Some(RowChange { new, old })
     }
 
-    /// The table as it is there, if it is to be written.
-    fn judge_before(&self) -> Option<&'a Judge> {
-        match self.was {
-            Some(PolicyRow::Judge(judge)) => Some(judge),
+    /// Returns the previous table row, if this change applies to the row that describes the table itself.
+    fn old_table(&self) -> Option<&'a Judge> {
+        match self.old {
+            Some(PolicyRow::Judge(table)) => Some(table),
             _ => None,
         }
     }
 
-    /// The table, if it is to be written.
-    pub(super) fn judge(&self) -> Option<&'a Judge> {
-        match self.put {
-            Some(PolicyRow::Judge(judge)) => Some(judge),
+    /// Returns the new table row, if this change writes the row that describes the table itself.
+    pub(super) fn table(&self) -> Option<&'a Judge> {
+        match self.new {
+            Some(PolicyRow::Judge(table)) => Some(table),
             _ => None,
         }
     }
 
-    /// Whether it is about a set of ranges. Those follow when the rest of a transaction is in force already
-    /// (`nft_set_commit_update`).
-    pub(super) fn is_about_ranges(&self) -> bool {
-        self.put.into_iter().chain(self.was).any(|row| match row {
+    /// Returns true if the change modifies an interval set. The kernel activates such changes only after the rest of
+    /// the transaction has taken effect (`nft_set_commit_update`).
+    pub(super) fn modifies_interval_set(&self) -> bool {
+        self.new.into_iter().chain(self.old).any(|row| match row {
             PolicyRow::AddressSet(_) | PolicyRow::HostJudged(_) | PolicyRow::Open(_) => true,
             PolicyRow::Identity(row) => !row.ports.is_empty(),
             PolicyRow::PeerSet(row) => !row.ranges.is_empty(),
@@ -77,65 +79,73 @@ impl<'a> Todo<'a> {
     }
 
     pub(super) fn is_removal(&self) -> bool {
-        self.put.is_none()
+        self.new.is_none()
     }
 
     pub(super) fn removes_table(&self) -> bool {
-        matches!((self.put, self.was), (None, Some(PolicyRow::Judge(_))))
+        matches!((self.new, self.old), (None, Some(PolicyRow::Judge(_))))
     }
 
-    /// What there is once it is done.
-    pub(super) fn told(&self) -> Notice {
-        match (self.put, self.was) {
-            (Some(PolicyRow::Judge(judge)), _) => {
-                let judge = Judge { intact: true, ..judge.clone() };
-                Notice::Is(Row::Policy(PolicyRow::Judge(judge)))
+    /// Returns the notification that describes the row after this change is committed.
+    pub(super) fn notice(&self) -> Notice {
+        match (self.new, self.old) {
+            (Some(PolicyRow::Judge(table)), _) => {
+                let table = Judge { intact: true, ..table.clone() };
+                Notice::Is(Row::Policy(PolicyRow::Judge(table)))
             }
             (Some(row), _) => Notice::Is(Row::Policy(row.clone())),
-            (None, was) => Notice::Gone(Key::Policy(was.map_or(PolicyKey::Judge, PolicyRow::key))),
+            (None, old) => Notice::Gone(Key::Policy(old.map_or(PolicyKey::Judge, PolicyRow::key))),
         }
     }
 }
 
-/// The steps as they are, but that of the table first: everything else needs it. What the table does not need any more goes last, as
-/// steps may still take something out of it.
-pub(super) fn in_place(todo: &[Todo<'_>], way: Way, skipped: &BTreeSet<usize>) -> (Batch, Vec<For>) {
-    let mut writing = Writing { draft: Draft::new(way.each) };
-    let steps = || todo.iter().enumerate().filter(|(number, _)| !skipped.contains(number));
-    for (number, todo) in steps() {
-        if let Some(judge) = todo.judge() {
-            writing.judge(For::Step(number), judge, way.flags, todo.judge_before());
+/// Builds a transaction that updates the existing table. The table row goes first, because all other rows depend on it.
+/// Chains and sets of unused stages are deleted last, because other changes may still remove elements from them.
+pub(super) fn in_place(
+    changes: &[RowChange<'_>],
+    mode: WriteMode,
+    skipped: &BTreeSet<usize>,
+) -> (Batch, Vec<Origin>) {
+    let mut writer = Writer { txn: Transaction::new(mode.one_per_message) };
+    let steps = || changes.iter().enumerate().filter(|(number, _)| !skipped.contains(number));
+    for (number, change) in steps() {
+        if let Some(table) = change.table() {
+            writer.table(Origin::Step(number), table, mode.flags, change.old_table());
         }
     }
-    for (number, todo) in steps() {
-        match (todo.put, todo.was) {
-            (Some(row), was) => writing.put(For::Step(number), row, was),
-            (None, Some(row)) => writing.remove(For::Step(number), row),
+    for (number, change) in steps() {
+        match (change.new, change.old) {
+            (Some(row), old) => writer.put(Origin::Step(number), row, old),
+            (None, Some(row)) => writer.remove(Origin::Step(number), row),
             (None, None) => {}
         }
     }
-    for (number, todo) in steps() {
-        if let Some((judge, was)) = todo.judge().zip(todo.judge_before()) {
-            writing.retire(For::Step(number), judge, was);
+    for (number, change) in steps() {
+        if let Some((table, old)) = change.table().zip(change.old_table()) {
+            writer.remove_unused_stages(Origin::Step(number), table, old);
         }
     }
-    writing.draft.finish()
+    writer.txn.finish()
 }
 
-/// The table with the rows that were found in it, and what the steps make of them.
-pub(super) fn anew(todo: &[Todo<'_>], way: Way, found: Option<Found>) -> (Batch, Vec<For>) {
-    let mut draft = Draft::new(way.each);
+/// Builds a transaction that deletes the table and recreates it from the rows in `found`, with the changes applied.
+pub(super) fn recreate(
+    changes: &[RowChange<'_>],
+    mode: WriteMode,
+    found: Option<TableContents>,
+) -> (Batch, Vec<Origin>) {
+    let mut txn = Transaction::new(mode.one_per_message);
     if found.is_some() {
-        draft.delete_table();
+        txn.delete_table();
     }
     let found = found.map(|found| found.rows).unwrap_or_default();
     let mut rows: BTreeMap<PolicyKey, PolicyRow> = found.into_iter().map(|row| (row.key(), row)).collect();
-    let mut reasons = BTreeMap::new();
-    for (number, todo) in todo.iter().enumerate() {
-        match (todo.put, todo.was) {
+    let mut origins = BTreeMap::new();
+    for (number, change) in changes.iter().enumerate() {
+        match (change.new, change.old) {
             (Some(row), _) => {
                 rows.insert(row.key(), row.clone());
-                reasons.insert(row.key(), number);
+                origins.insert(row.key(), number);
             }
             (None, Some(row)) => {
                 rows.remove(&row.key());
@@ -143,23 +153,24 @@ pub(super) fn anew(todo: &[Todo<'_>], way: Way, found: Option<Found>) -> (Batch,
             (None, None) => {}
         }
     }
-    complete(&mut rows);
-    let mut writing = Writing { draft };
+    fill_missing_rows(&mut rows);
+    let mut writer = Writer { txn };
     for (key, row) in &rows {
-        let reason = reasons.get(key).map_or(For::Kept, |number| For::Step(*number));
+        let origin = origins.get(key).map_or(Origin::ExistingRow, |number| Origin::Step(*number));
         match row {
-            PolicyRow::Judge(judge) => writing.judge(reason, judge, way.flags, None),
-            row => writing.put(reason, row, None),
+            PolicyRow::Judge(table) => writer.table(origin, table, mode.flags, None),
+            row => writer.put(origin, row, None),
         }
     }
-    writing.draft.finish()
+    writer.txn.finish()
 }
 
-/// What some row leads to and was not found denies all, until it is told what it should be: nothing is opened meanwhile. What was
-/// found at a stage that is gone goes with it.
-fn complete(rows: &mut BTreeMap<PolicyKey, PolicyRow>) {
+/// Makes rows from a damaged table consistent. A missing identity or peer set that another row refers to is replaced by
+/// one that denies everything, so that the table fails closed until the row is repaired. Rows of stages that are no
+/// longer in use are dropped.
+fn fill_missing_rows(rows: &mut BTreeMap<PolicyKey, PolicyRow>) {
     let stages = match rows.get(&PolicyKey::Judge) {
-        Some(PolicyRow::Judge(judge)) => judge.stages.clone(),
+        Some(PolicyRow::Judge(table)) => table.stages.clone(),
         _ => BTreeSet::new(),
     };
     rows.retain(|key, _| match key {
@@ -184,32 +195,32 @@ fn complete(rows: &mut BTreeMap<PolicyKey, PolicyRow>) {
                 let wanted = row.ports.iter().map(|class| class.peers).chain([row.otherwise]);
                 let missing = wanted.filter(|id| !rows.contains_key(&PolicyKey::PeerSet(*id)));
                 let by_packet = peers::is_by_packet(row.stage);
-                closed.extend(missing.map(|id| nobody(id, row.direction, by_packet)));
+                closed.extend(missing.map(|id| deny_all(id, row.direction, by_packet)));
             }
             PolicyRow::PeerSet(row) => {
                 let has = |id: AddressSetId| rows.contains_key(&PolicyKey::AddressSet(id));
                 let is_whole = row.address_sets().all(has);
-                closed.extend((!is_whole).then(|| nobody(row.id, row.direction, row.by_packet)));
+                closed.extend((!is_whole).then(|| deny_all(row.id, row.direction, row.by_packet)));
             }
             _ => {}
         }
     }
     rows.extend(closed.into_iter().map(|row| (row.key(), row)));
-    let remotes: BTreeSet<PolicyKey> =
+    let peer_sets: BTreeSet<PolicyKey> =
         rows.keys().filter(|key| matches!(key, PolicyKey::PeerSet(_))).copied().collect();
     rows.retain(|key, _| match key {
-        PolicyKey::PeerSetEntry(id, _) => remotes.contains(&PolicyKey::PeerSet(*id)),
+        PolicyKey::PeerSetEntry(id, _) => peer_sets.contains(&PolicyKey::PeerSet(*id)),
         _ => true,
     });
 }
 
-/// Remotes that nobody is.
-fn nobody(id: PeerSetId, direction: Direction, by_packet: bool) -> PolicyRow {
+/// Returns a peer set that denies every peer.
+fn deny_all(id: PeerSetId, direction: Direction, by_packet: bool) -> PolicyRow {
     let (ranges, tiers, otherwise) = (Vec::new(), Vec::new(), Judgement::Deny);
     PolicyRow::PeerSet(PeerSet { id, direction, by_packet, is_logged: false, ranges, otherwise, tiers })
 }
 
-/// The identities that a row leads to, with their stage and direction.
+/// Returns the identities that a row refers to, with their stage and direction.
 fn identities_of(row: &PolicyRow) -> Vec<(IdentityId, Stage, Direction)> {
     match row {
         PolicyRow::Judged(row) => vec![(row.identity, Stage::Local, row.direction)],
@@ -218,198 +229,205 @@ fn identities_of(row: &PolicyRow) -> Vec<(IdentityId, Stage, Direction)> {
     }
 }
 
-struct Writing {
-    draft: Draft,
+struct Writer {
+    txn: Transaction,
 }
 
-impl Writing {
-    /// Where all else is as it was written, only the epoch is. It is in a set and in one rule.
-    fn judge(&mut self, reason: For, judge: &Judge, flags: u32, was: Option<&Judge>) {
-        let draft = &mut self.draft;
-        if was.is_some_and(|was| was.intact && was.stages == judge.stages) {
-            draft.begin(reason);
-            let chain = shape::judged(judge.epoch);
-            draft.empty_chain(&chain.name);
-            draft.fill_chain(&chain);
-            draft.empty_set(shape::NOW);
-            draft.element(reason, true, now(judge.epoch));
+impl Writer {
+    /// Writes the table and its static sets and chains. If those are intact and the stages are unchanged, writes only
+    /// the epoch, which appears in one set and one rule.
+    fn table(&mut self, origin: Origin, table: &Judge, flags: u32, old: Option<&Judge>) {
+        let txn = &mut self.txn;
+        if old.is_some_and(|old| old.intact && old.stages == table.stages) {
+            txn.begin(origin);
+            let chain = layout::mark_epoch_chain(table.epoch);
+            txn.empty_chain(&chain.name);
+            txn.fill_chain(&chain);
+            txn.empty_set(layout::EPOCH_SET);
+            txn.element(origin, true, epoch_element(table.epoch));
             return;
         }
-        draft.begin(For::Table);
-        draft.table(flags);
-        draft.begin(reason);
-        let of_places = Place::of(&judge.stages).map(Place::links);
-        let sets = shape::sets().into_iter().chain(of_places).chain(hosts::open_sets(&judge.stages));
-        sets.for_each(|set| draft.set(&set));
-        // The chain of all other links may have rules of its own already.
-        let has = |place: &Place| was.is_some_and(|was| was.stages.contains(&place.stage));
-        let unjudged = Place::of(&judge.stages).filter(|place| !has(place)).map(Place::unjudged);
-        let mut chains = shape::chains(judge.epoch, &judge.stages);
-        chains.extend(unjudged);
-        draft.chains(&chains);
-        draft.empty_set(shape::NOW);
-        draft.element(reason, true, now(judge.epoch));
+        txn.begin(Origin::Table);
+        txn.table(flags);
+        txn.begin(origin);
+        let link_maps = EvaluationPoint::of(&table.stages).map(EvaluationPoint::links);
+        let sets = layout::sets().into_iter().chain(link_maps).chain(hosts::failsafe_sets(&table.stages));
+        sets.for_each(|set| txn.set(&set));
+        // Create default chains only for new stages. Those of existing stages may hold a host endpoint's rules.
+        let has = |point: &EvaluationPoint| old.is_some_and(|old| old.stages.contains(&point.stage));
+        let defaults = EvaluationPoint::of(&table.stages)
+            .filter(|point| !has(point))
+            .map(EvaluationPoint::default_chain);
+        let mut chains = layout::chains(table.epoch, &table.stages);
+        chains.extend(defaults);
+        txn.chains(&chains);
+        txn.empty_set(layout::EPOCH_SET);
+        txn.element(origin, true, epoch_element(table.epoch));
     }
 
-    /// Takes out what only stages needed that are gone.
-    fn retire(&mut self, reason: For, judge: &Judge, was: &Judge) {
-        let of_all = |judge: &Judge| {
-            let places = Place::of(&judge.stages);
-            let chains = shape::chains(judge.epoch, &judge.stages).into_iter();
-            let chains = chains.chain(places.map(Place::unjudged)).map(|chain| chain.name);
-            let sets = Place::of(&judge.stages).map(Place::links).chain(hosts::open_sets(&judge.stages));
+    /// Deletes the chains and sets of host endpoint stages that are no longer in use.
+    fn remove_unused_stages(&mut self, origin: Origin, table: &Judge, old: &Judge) {
+        let objects_of = |table: &Judge| {
+            let points = EvaluationPoint::of(&table.stages);
+            let chains = layout::chains(table.epoch, &table.stages).into_iter();
+            let chains = chains.chain(points.map(EvaluationPoint::default_chain)).map(|chain| chain.name);
+            let sets = EvaluationPoint::of(&table.stages)
+                .map(EvaluationPoint::links)
+                .chain(hosts::failsafe_sets(&table.stages));
             (chains.collect::<BTreeSet<String>>(), sets.map(|set| set.name).collect::<BTreeSet<String>>())
         };
-        if was.stages.is_subset(&judge.stages) {
+        if old.stages.is_subset(&table.stages) {
             return;
         }
-        let ((chains, sets), (needed_chains, needed_sets)) = (of_all(was), of_all(judge));
+        let ((chains, sets), (needed_chains, needed_sets)) = (objects_of(old), objects_of(table));
         let chains: Vec<&String> = chains.difference(&needed_chains).collect();
-        self.draft.begin(reason);
-        // They lead to each other.
-        chains.iter().for_each(|chain| self.draft.empty_chain(chain));
-        sets.difference(&needed_sets).for_each(|set| self.draft.delete_set(set));
-        chains.iter().for_each(|chain| self.draft.delete_chain(chain));
+        self.txn.begin(origin);
+        // The chains jump to each other, so flush all of them before deleting any.
+        chains.iter().for_each(|chain| self.txn.empty_chain(chain));
+        sets.difference(&needed_sets).for_each(|set| self.txn.delete_set(set));
+        chains.iter().for_each(|chain| self.txn.delete_chain(chain));
     }
 
-    fn put(&mut self, reason: For, row: &PolicyRow, was: Option<&PolicyRow>) {
+    fn put(&mut self, origin: Origin, row: &PolicyRow, old: Option<&PolicyRow>) {
         match row {
-            // The table comes before all else.
+            // The caller has already written the table row.
             PolicyRow::Judge(_) => {}
-            PolicyRow::AddressSet(row) => self.put_addresses(reason, row, was),
-            PolicyRow::PeerSet(row) => self.put_remotes(reason, row, was),
-            PolicyRow::Identity(row) => self.put_identity(reason, row, was),
-            PolicyRow::HostJudged(row) => self.put_link(reason, row),
+            PolicyRow::AddressSet(row) => self.put_addresses(origin, row, old),
+            PolicyRow::PeerSet(row) => self.put_peer_set(origin, row, old),
+            PolicyRow::Identity(row) => self.put_identity(origin, row, old),
+            PolicyRow::HostJudged(row) => self.put_host_endpoint(origin, row),
             _ => {
-                if let Some(was) = was {
-                    self.elements(reason, false, was);
+                if let Some(old) = old {
+                    self.elements(origin, false, old);
                 }
-                self.elements(reason, true, row);
+                self.elements(origin, true, row);
             }
         }
     }
 
-    /// What stays is not written again: sets may be large.
-    fn put_addresses(&mut self, reason: For, row: &AddressSet, was: Option<&PolicyRow>) {
-        let was = match was {
-            Some(PolicyRow::AddressSet(was)) => Some(was),
+    /// Writes an address set. Only the ranges that changed are sent, because the set may be large.
+    fn put_addresses(&mut self, origin: Origin, row: &AddressSet, old: Option<&PolicyRow>) {
+        let old = match old {
+            Some(PolicyRow::AddressSet(old)) => Some(old),
             _ => None,
         };
-        if was.is_none() {
-            self.draft.begin(reason);
+        if old.is_none() {
+            self.txn.begin(origin);
             for set in &peers::address_sets(row.id) {
-                self.draft.set(set);
-                self.draft.empty_set(&set.name);
+                self.txn.set(set);
+                self.txn.empty_set(&set.name);
             }
         }
-        let gone = was.map(|was| addresses(was, Some(row))).unwrap_or_default();
-        gone.into_iter().for_each(|element| self.draft.element(reason, false, element));
-        let new = addresses(row, was);
-        new.into_iter().for_each(|element| self.draft.element(reason, true, element));
+        let gone = old.map(|old| addresses(old, Some(row))).unwrap_or_default();
+        gone.into_iter().for_each(|element| self.txn.element(origin, false, element));
+        let new = addresses(row, old);
+        new.into_iter().for_each(|element| self.txn.element(origin, true, element));
     }
 
-    /// Members stay.
-    fn put_remotes(&mut self, reason: For, row: &PeerSet, was: Option<&PolicyRow>) {
-        let others = peers::remotes(row);
-        let before = match was {
-            Some(PolicyRow::PeerSet(was)) => Some(peers::remotes(was)),
+    /// Writes a peer set's chains and ranges. Its members are separate rows, and are kept.
+    fn put_peer_set(&mut self, origin: Origin, row: &PeerSet, old: Option<&PolicyRow>) {
+        let objects = peers::peer_set(row);
+        let before = match old {
+            Some(PolicyRow::PeerSet(old)) => Some(peers::peer_set(old)),
             _ => None,
         };
-        self.draft.begin(reason);
-        others.sets().for_each(|set| self.draft.set(set));
-        others.ranges.iter().for_each(|set| self.draft.empty_set(&set.name));
-        self.draft.chains(&others.chains);
+        self.txn.begin(origin);
+        objects.sets().for_each(|set| self.txn.set(set));
+        objects.ranges.iter().for_each(|set| self.txn.empty_set(&set.name));
+        self.txn.chains(&objects.chains);
         if let Some(before) = before {
-            let is_gone = |chain: &&Chain| !others.chains.iter().any(|other| other.name == chain.name);
-            before.chains.iter().filter(is_gone).for_each(|chain| self.draft.delete_chain(&chain.name));
-            let is_gone = |set: &&Set| !others.sets().any(|other| other == *set);
-            before.sets().filter(is_gone).for_each(|set| self.draft.delete_set(&set.name));
+            let is_gone = |chain: &&Chain| !objects.chains.iter().any(|other| other.name == chain.name);
+            before.chains.iter().filter(is_gone).for_each(|chain| self.txn.delete_chain(&chain.name));
+            let is_gone = |set: &&Set| !objects.sets().any(|other| other == *set);
+            before.sets().filter(is_gone).for_each(|set| self.txn.delete_set(&set.name));
         }
-        ranges(row).into_iter().for_each(|element| self.draft.element(reason, true, element));
+        ranges(row).into_iter().for_each(|element| self.txn.element(origin, true, element));
     }
 
-    fn put_identity(&mut self, reason: For, row: &Identity, was: Option<&PolicyRow>) {
+    fn put_identity(&mut self, origin: Origin, row: &Identity, old: Option<&PolicyRow>) {
         let maps = PortMap::of(row);
         let chain = peers::identity(row, &maps);
-        let was = match was {
-            Some(PolicyRow::Identity(was)) => Some(was),
+        let old = match old {
+            Some(PolicyRow::Identity(old)) => Some(old),
             _ => None,
         };
-        let name_before = was.map(|was| peers::identity_chain(was.stage, was.direction, was.id));
-        self.draft.begin(reason);
-        name_before.filter(|name| *name != chain.name).iter().for_each(|name| self.draft.delete_chain(name));
+        let name_before = old.map(|old| peers::identity_chain(old.stage, old.direction, old.id));
+        self.txn.begin(origin);
+        name_before.filter(|name| *name != chain.name).iter().for_each(|name| self.txn.delete_chain(name));
         for map in &maps {
             let set = map.set(row.id);
-            self.draft.set(&set);
-            self.draft.empty_set(&set.name);
+            self.txn.set(&set);
+            self.txn.empty_set(&set.name);
         }
-        self.draft.chains(std::slice::from_ref(&chain));
-        let gone = was.map(PortMap::of).unwrap_or_default().into_iter().filter(|map| !maps.contains(map));
-        gone.for_each(|map| self.draft.delete_set(&map.name(row.id)));
-        ports(row).into_iter().for_each(|element| self.draft.element(reason, true, element));
+        self.txn.chains(std::slice::from_ref(&chain));
+        let gone = old.map(PortMap::of).unwrap_or_default().into_iter().filter(|map| !maps.contains(map));
+        gone.for_each(|map| self.txn.delete_set(&map.name(row.id)));
+        ports(row).into_iter().for_each(|element| self.txn.element(origin, true, element));
     }
 
-    /// Its addresses are few.
-    fn put_link(&mut self, reason: For, row: &HostJudged) {
+    /// Writes a host endpoint. It has few addresses, so its maps are rewritten completely.
+    fn put_host_endpoint(&mut self, origin: Origin, row: &HostJudged) {
         let (maps, chain) = hosts::link(row);
-        self.draft.begin(reason);
+        self.txn.begin(origin);
         for map in &maps {
-            self.draft.set(map);
-            self.draft.empty_set(&map.name);
+            self.txn.set(map);
+            self.txn.empty_set(&map.name);
         }
-        self.draft.chains(std::slice::from_ref(&chain));
-        host_judged(row).into_iter().for_each(|element| self.draft.element(reason, true, element));
+        self.txn.chains(std::slice::from_ref(&chain));
+        host_endpoint(row).into_iter().for_each(|element| self.txn.element(origin, true, element));
     }
 
-    fn remove(&mut self, reason: For, row: &PolicyRow) {
+    fn remove(&mut self, origin: Origin, row: &PolicyRow) {
         match row {
             PolicyRow::Judge(_) => {}
             PolicyRow::AddressSet(row) => {
-                self.draft.begin(reason);
-                peers::address_sets(row.id).iter().for_each(|set| self.draft.delete_set(&set.name));
+                self.txn.begin(origin);
+                peers::address_sets(row.id).iter().for_each(|set| self.txn.delete_set(&set.name));
             }
             PolicyRow::PeerSet(row) => {
-                let others = peers::remotes(row);
-                self.draft.begin(reason);
-                // Each leads on to the next.
-                others.chains.iter().for_each(|chain| self.draft.delete_chain(&chain.name));
-                others.sets().for_each(|set| self.draft.delete_set(&set.name));
+                let objects = peers::peer_set(row);
+                self.txn.begin(origin);
+                // The first chain jumps to the others, so it must be deleted first.
+                objects.chains.iter().for_each(|chain| self.txn.delete_chain(&chain.name));
+                objects.sets().for_each(|set| self.txn.delete_set(&set.name));
             }
             PolicyRow::Identity(row) => {
-                self.draft.begin(reason);
-                self.draft.delete_chain(&peers::identity_chain(row.stage, row.direction, row.id));
-                PortMap::of(row).iter().for_each(|map| self.draft.delete_set(&map.name(row.id)));
+                self.txn.begin(origin);
+                self.txn.delete_chain(&peers::identity_chain(row.stage, row.direction, row.id));
+                PortMap::of(row).iter().for_each(|map| self.txn.delete_set(&map.name(row.id)));
             }
-            PolicyRow::HostJudged(row) => self.remove_link(reason, row),
-            _ => self.elements(reason, false, row),
+            PolicyRow::HostJudged(row) => self.remove_host_endpoint(origin, row),
+            _ => self.elements(origin, false, row),
         }
     }
 
-    /// The chain of all other links stays.
-    fn remove_link(&mut self, reason: For, row: &HostJudged) {
+    /// Removes a host endpoint. The default chain, which serves all other links, is reset instead of deleted.
+    fn remove_host_endpoint(&mut self, origin: Origin, row: &HostJudged) {
         let (maps, chain) = hosts::link(row);
-        let leads_there = HostJudged { own: Vec::new(), ..row.clone() };
-        host_judged(&leads_there).into_iter().for_each(|element| self.draft.element(reason, false, element));
-        self.draft.begin(reason);
+        let without_addresses = HostJudged { own: Vec::new(), ..row.clone() };
+        host_endpoint(&without_addresses)
+            .into_iter()
+            .for_each(|element| self.txn.element(origin, false, element));
+        self.txn.begin(origin);
         if row.interface.is_some() {
-            self.draft.delete_chain(&chain.name);
+            self.txn.delete_chain(&chain.name);
         } else {
-            let place = Place { stage: row.stage, direction: row.direction };
-            self.draft.chains(&[place.unjudged()]);
+            let point = EvaluationPoint { stage: row.stage, direction: row.direction };
+            self.txn.chains(&[point.default_chain()]);
         }
-        maps.iter().for_each(|map| self.draft.delete_set(&map.name));
+        maps.iter().for_each(|map| self.txn.delete_set(&map.name));
     }
 
-    fn elements(&mut self, reason: For, puts: bool, row: &PolicyRow) {
+    fn elements(&mut self, origin: Origin, add: bool, row: &PolicyRow) {
         match row {
-            // Remotes that are not there have no set either, so the kernel refuses.
-            PolicyRow::PeerSetEntry(row) => self.draft.element(reason, puts, member(row)),
-            PolicyRow::Judged(row) => self.draft.element(reason, puts, judged(row)),
+            // If the peer set does not exist, its nftables sets do not either, and the kernel rejects the element.
+            PolicyRow::PeerSetEntry(row) => self.txn.element(origin, add, member(row)),
+            PolicyRow::Judged(row) => self.txn.element(origin, add, binding(row)),
             PolicyRow::Own(row) => {
-                own(row).into_iter().for_each(|element| self.draft.element(reason, puts, element));
+                local_pod(row).into_iter().for_each(|element| self.txn.element(origin, add, element));
             }
-            PolicyRow::Station(mac) => self.draft.element(reason, puts, station(*mac)),
-            PolicyRow::Open(row) => self.draft.element(reason, puts, open(row)),
+            PolicyRow::Station(mac) => self.txn.element(origin, add, station(*mac)),
+            PolicyRow::Open(row) => self.txn.element(origin, add, failsafe(row)),
             PolicyRow::Judge(_)
             | PolicyRow::AddressSet(_)
             | PolicyRow::PeerSet(_)

@@ -1,115 +1,115 @@
-//! Packets are judged.
+//! Tests that the policy table allows and denies real traffic between pods.
 
 use tartan_dataplane::policy::Direction::{Egress, Ingress};
 use tartan_dataplane::policy::{AddressSetId, Judgement, PeerSet, PeerTier, PolicyRow};
 use tartan_dataplane::{Row, Step};
 
-use super::world::{
-    CLIENT, Flow, OTHER, SERVER, World, addresses, create_all, everybody, identity, is_refused, judge,
-    judged, member, nft, own, passes, remotes,
+use super::fixtures::{
+    CLIENT, Flow, OTHER, SERVER, Topology, addresses, binding, create_all, identity, is_denied, local_pod,
+    member, nft, passes, peer_set, policy_table, uniform_peers,
 };
 use crate::common::{change, done, remove};
 
-/// The server takes what comes from the client on one port, and from the other nothing.
+/// The server accepts one client on one port, and nothing from the other client.
 #[test]
-fn a_server_is_reached_by_whom_it_may_be() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn ingress_allows_only_listed_clients_and_ports() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     for (client, server) in CLIENT.iter().zip(SERVER) {
-        [8080, 8081].iter().for_each(|port| world.serve(server, *port));
-        assert!(passes(&world, client, server, 8080), "before");
+        [8080, 8081].iter().for_each(|port| net.serve(server, *port));
+        assert!(passes(&net, client, server, 8080), "before");
     }
     let mut rows = vec![
-        judge(0),
-        remotes(1, Ingress, &[]),
-        remotes(2, Ingress, &[]),
+        policy_table(0),
+        peer_set(1, Ingress, &[]),
+        peer_set(2, Ingress, &[]),
         identity(3, Ingress, &[(8080, 8080, 1)], 2),
     ];
     rows.extend(CLIENT.map(|client| member(1, client)));
-    rows.extend(SERVER.map(|server| judged(Ingress, server, 3)));
-    rows.extend(SERVER.map(own));
+    rows.extend(SERVER.map(|server| binding(Ingress, server, 3)));
+    rows.extend(SERVER.map(local_pod));
     done(&mut kernel, &create_all(&rows));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
-        assert!(passes(&world, client, server, 8080));
-        assert!(is_refused(&world, client, server, 8081), "another port");
-        assert!(is_refused(&world, other, server, 8080), "another client");
+        assert!(passes(&net, client, server, 8080));
+        assert!(is_denied(&net, client, server, 8081), "another port");
+        assert!(is_denied(&net, other, server, 8080), "another client");
     }
-    let (listed, text) = nft(&world.router, &["list", "chain", "inet", "tartan-policy", "deny_ingress"]);
+    let (listed, text) = nft(&net.router, &["list", "chain", "inet", "tartan-policy", "deny_ingress"]);
     assert!(listed && text.contains("counter packets 4 "), "{text}");
 }
 
-/// The client opens connections to the server on one port, and to nobody else; answers come in any case.
+/// The client may connect only to one port of the server. Replies are always allowed.
 #[test]
-fn a_client_reaches_whom_it_may() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn egress_allows_only_listed_servers_and_ports() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     for server in SERVER {
-        [8080, 8081].iter().for_each(|port| world.serve(server, *port));
+        [8080, 8081].iter().for_each(|port| net.serve(server, *port));
     }
     let mut rows = vec![
-        judge(0),
-        remotes(1, Egress, &[("10.2.0.0", "10.2.0.255"), ("fd00:2::", "fd00:2::ffff")]),
-        remotes(2, Egress, &[]),
+        policy_table(0),
+        peer_set(1, Egress, &[("10.2.0.0", "10.2.0.255"), ("fd00:2::", "fd00:2::ffff")]),
+        peer_set(2, Egress, &[]),
         identity(3, Egress, &[(8080, 8080, 1)], 2),
-        // What the client takes does not matter for answers.
+        // The client's ingress policy denies everything, which must not affect replies.
         identity(4, Ingress, &[], 5),
-        remotes(5, Ingress, &[]),
+        peer_set(5, Ingress, &[]),
     ];
     rows.sort_by_key(|row| row.key());
     for client in CLIENT {
-        rows.extend([judged(Egress, client, 3), judged(Ingress, client, 4), own(client)]);
+        rows.extend([binding(Egress, client, 3), binding(Ingress, client, 4), local_pod(client)]);
     }
     done(&mut kernel, &create_all(&rows));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
-        assert!(passes(&world, client, server, 8080));
-        assert!(is_refused(&world, client, server, 8081), "another port");
-        assert!(passes(&world, other, server, 8081), "a client that nobody judges: {other}");
+        assert!(passes(&net, client, server, 8080));
+        assert!(is_denied(&net, client, server, 8081), "another port");
+        assert!(passes(&net, other, server, 8081), "no policy applies to {other}");
     }
 }
 
-/// One transaction takes a client's right, and with it the flow that it has; another flow goes on.
+/// One transaction revokes a client's access and cuts its established flow. Another client's flow continues.
 #[test]
-fn a_flow_ends_with_its_right() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn revoking_access_cuts_established_flow() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
-        world.serve(server, 8080);
+        net.serve(server, 8080);
         let rows = [
-            judge(0),
-            remotes(1, Ingress, &[]),
+            policy_table(0),
+            peer_set(1, Ingress, &[]),
             member(1, client),
             member(1, other),
             identity(3, Ingress, &[], 1),
-            judged(Ingress, server, 3),
-            own(server),
+            binding(Ingress, server, 3),
+            local_pod(server),
         ];
         done(&mut kernel, &create_all(&rows));
         let (mut stays, mut ends) =
-            (Flow::new(&world, client, server, 8080), Flow::new(&world, other, server, 8080));
+            (Flow::new(&net, client, server, 8080), Flow::new(&net, other, server, 8080));
         assert!(stays.passes(), "{client}");
         assert!(ends.passes(), "{other}");
-        done(&mut kernel, &[change(&judge(0), &judge(1)), remove(member(1, other))]);
+        done(&mut kernel, &[change(&policy_table(0), &policy_table(1)), remove(member(1, other))]);
         assert!(stays.passes() && ends.is_cut());
-        // Without a new epoch a connection that was let through is not asked again.
+        // Until the epoch advances, an established connection is not re-evaluated.
         done(&mut kernel, &[remove(member(1, client))]);
         assert!(stays.passes());
-        done(&mut kernel, &[change(&judge(1), &judge(2))]);
+        done(&mut kernel, &[change(&policy_table(1), &policy_table(2))]);
         assert!(stays.is_cut());
         done(&mut kernel, &create_all(&[member(1, client)]));
         assert!(stays.passes());
-        done(&mut kernel, &[remove(judge(2))]);
-        assert!(ends.passes(), "nothing is judged without the table");
+        done(&mut kernel, &[remove(policy_table(2))]);
+        assert!(ends.passes(), "all traffic passes without the table");
     }
 }
 
-/// Who is reached by an address that somebody translates is judged by what it is behind that.
+/// Policies match the server's address and port after DNAT, not those of the Service.
 #[test]
-fn a_translated_flow_is_judged_by_its_real_server() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn dnat_flow_is_evaluated_by_its_backend() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     let rules = [
         "add table ip nat",
         "add chain ip nat pre { type nat hook prerouting priority -100; }",
@@ -119,46 +119,45 @@ fn a_translated_flow_is_judged_by_its_real_server() {
         "add rule ip6 nat pre ip6 daddr fd00:9::9 udp dport 53 dnat to [fd00:2::2]:8080",
     ];
     for rule in rules {
-        let (done, text) = nft(&world.router, &rule.split(' ').collect::<Vec<_>>());
+        let (done, text) = nft(&net.router, &rule.split(' ').collect::<Vec<_>>());
         assert!(done, "{rule}: {text}");
     }
     for ((client, server), service) in CLIENT.iter().zip(SERVER).zip(["10.9.9.9", "fd00:9::9"]) {
-        world.serve(server, 8080);
+        net.serve(server, 8080);
         for (port, by, expected) in [(8080, server, true), (53, server, false), (8080, service, false)] {
             let rows = [
-                judge(0),
-                remotes(1, Egress, &[]),
-                remotes(2, Egress, &[]),
+                policy_table(0),
+                peer_set(1, Egress, &[]),
+                peer_set(2, Egress, &[]),
                 member(1, by),
                 identity(3, Egress, &[(port, port, 1)], 2),
-                judged(Egress, client, 3),
-                own(client),
+                binding(Egress, client, 3),
+                local_pod(client),
             ];
             done(&mut kernel, &create_all(&rows));
-            let judged_right = || match expected {
-                true => passes(&world, client, service, 53),
-                false => is_refused(&world, client, service, 53),
+            let has_expected_verdict = || match expected {
+                true => passes(&net, client, service, 53),
+                false => is_denied(&net, client, service, 53),
             };
-            assert!(judged_right(), "{port} {by}");
-            // The server's own pod sees the real client.
+            assert!(has_expected_verdict(), "{port} {by}");
+            // The server's ingress policy sees the client's real address.
             let rows = [
-                remotes(4, Ingress, &[]),
+                peer_set(4, Ingress, &[]),
                 member(4, client),
                 identity(5, Ingress, &[(8080, 8080, 4)], 4),
-                judged(Ingress, server, 5),
+                binding(Ingress, server, 5),
             ];
             done(&mut kernel, &create_all(&rows));
-            assert!(judged_right(), "{port} {by}");
-            done(&mut kernel, &[Step::Remove { row: judge(0) }]);
+            assert!(has_expected_verdict(), "{port} {by}");
+            done(&mut kernel, &[Step::Remove { row: policy_table(0) }]);
         }
     }
 }
 
-/// What connection tracking does not see is not let through to a pod that is judged, nor from it.
 #[test]
-fn what_is_no_connection_does_not_pass() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn untracked_packets_of_isolated_pods_are_dropped() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     let rules = [
         "add table inet raw",
         "add chain inet raw pre { type filter hook prerouting priority -300; }",
@@ -166,78 +165,82 @@ fn what_is_no_connection_does_not_pass() {
         "add rule inet raw pre udp sport 7 notrack",
     ];
     for rule in rules {
-        let (done, text) = nft(&world.router, &rule.split(' ').collect::<Vec<_>>());
+        let (done, text) = nft(&net.router, &rule.split(' ').collect::<Vec<_>>());
         assert!(done, "{rule}: {text}");
     }
-    done(&mut kernel, &create_all(&[judge(0)]));
+    done(&mut kernel, &create_all(&[policy_table(0)]));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
-        assert!(passes(&world, client, server, 7), "nobody is judged");
-        done(&mut kernel, &create_all(&[own(client)]));
-        assert!(is_refused(&world, client, server, 7));
-        assert!(passes(&world, other, server, 7));
-        done(&mut kernel, &[remove(own(client)), Step::Create { row: own(server) }]);
-        assert!(is_refused(&world, client, server, 7));
+        assert!(passes(&net, client, server, 7), "no policy applies yet");
+        done(&mut kernel, &create_all(&[local_pod(client)]));
+        assert!(is_denied(&net, client, server, 7));
+        assert!(passes(&net, other, server, 7));
+        done(&mut kernel, &[remove(local_pod(client)), Step::Create { row: local_pod(server) }]);
+        assert!(is_denied(&net, client, server, 7));
     }
 }
 
-/// A pod reaches itself by an address that is translated, whatever else it may.
+/// A pod can connect to itself through a DNATed address, even if its policies deny everything.
 #[test]
-fn a_pod_reaches_itself() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn hairpin_connection_is_allowed() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     let rules = [
         "add table ip nat",
         "add chain ip nat pre { type nat hook prerouting priority -100; }",
         "add rule ip nat pre ip daddr 10.9.9.9 dnat to 10.2.0.2",
     ];
     for rule in rules {
-        let (done, text) = nft(&world.router, &rule.split(' ').collect::<Vec<_>>());
+        let (done, text) = nft(&net.router, &rule.split(' ').collect::<Vec<_>>());
         assert!(done, "{rule}: {text}");
     }
-    // Packets that come back from outside have the server's own address for their source.
-    world.let_own_in(&world.server);
+    // The hairpinned packets arrive with the server's own address as their source.
+    net.accept_local_sources(&net.server);
     let mut rows = vec![
-        judge(0),
-        remotes(1, Ingress, &[]),
-        remotes(2, Egress, &[]),
+        policy_table(0),
+        peer_set(1, Ingress, &[]),
+        peer_set(2, Egress, &[]),
         identity(3, Ingress, &[], 1),
         identity(4, Egress, &[], 2),
-        judged(Ingress, SERVER[0], 3),
-        judged(Egress, SERVER[0], 4),
+        binding(Ingress, SERVER[0], 3),
+        binding(Egress, SERVER[0], 4),
     ];
     done(&mut kernel, &create_all(&rows));
-    let mut flow = Flow::of(&world.server, SERVER[0], "10.9.9.9", 7);
+    let mut flow = Flow::of(&net.server, SERVER[0], "10.9.9.9", 7);
     assert!(flow.is_cut());
-    rows = vec![own(SERVER[0])];
+    rows = vec![local_pod(SERVER[0])];
     done(&mut kernel, &create_all(&rows));
     assert!(flow.passes());
-    assert!(is_refused(&world, CLIENT[0], SERVER[0], 7));
+    assert!(is_denied(&net, CLIENT[0], SERVER[0], 7));
 }
 
-/// There may be more tiers than chains may lead on deep. All pass the client on, and the first allows the other one.
+/// Uses more tiers than the kernel's maximum chain depth. Every tier passes `CLIENT` on to the next, until the last one
+/// decides. The first tier allows `OTHER`.
 #[test]
-fn a_connection_passes_any_number_of_tiers() {
-    let world = World::new();
-    let mut kernel = world.router.kernel();
+fn tiers_are_not_limited_by_chain_depth() {
+    let net = Topology::new();
+    let mut kernel = net.router.kernel();
     let (allow, deny) = (Some(Judgement::Allow), Some(Judgement::Deny));
     let set = |id, [v4, v6]: [&str; 2]| addresses(id, &[(v4, v4), (v6, v6)]);
-    let remotes = |last| {
+    let peer_set = |last| {
         let steps = vec![(AddressSetId(1), None), (AddressSetId(2), allow)];
         let mut tiers = vec![PeerTier { steps, end: deny }; 40];
         tiers.push(PeerTier { steps: vec![(AddressSetId(1), last)], end: deny });
-        Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..everybody(3, Ingress, Judgement::Deny) }))
+        Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(3, Ingress, Judgement::Deny) }))
     };
     let mut rows =
-        vec![judge(0), set(1, CLIENT), set(2, OTHER), remotes(allow), identity(4, Ingress, &[], 3)];
-    rows.extend(SERVER.map(|server| judged(Ingress, server, 4)));
+        vec![policy_table(0), set(1, CLIENT), set(2, OTHER), peer_set(allow), identity(4, Ingress, &[], 3)];
+    rows.extend(SERVER.map(|server| binding(Ingress, server, 4)));
     done(&mut kernel, &create_all(&rows));
     for (client, server) in [CLIENT, OTHER].into_iter().flat_map(|both| both.into_iter().zip(SERVER)) {
-        assert!(passes(&world, client, server, 7), "{client}");
+        assert!(passes(&net, client, server, 7), "{client}");
     }
-    done(&mut kernel, &[change(&judge(0), &judge(1)), change(&remotes(allow), &remotes(deny))]);
+    done(
+        &mut kernel,
+        &[change(&policy_table(0), &policy_table(1)), change(&peer_set(allow), &peer_set(deny))],
+    );
     for family in 0..2 {
-        assert!(is_refused(&world, CLIENT[family], SERVER[family], 7));
-        assert!(passes(&world, OTHER[family], SERVER[family], 7));
+        assert!(is_denied(&net, CLIENT[family], SERVER[family], 7));
+        assert!(passes(&net, OTHER[family], SERVER[family], 7));
     }
 }

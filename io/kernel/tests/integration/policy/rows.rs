@@ -1,4 +1,4 @@
-//! Rows are written and read.
+//! Tests that policy rows are written to the kernel, read back unchanged, and repaired after outside changes.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,13 @@ use tartan_dataplane::policy::{
 use tartan_dataplane::{KernelState, Key, Row, Step, StepError, diff};
 use tartan_kernel::Kernel;
 
-use super::world::{
-    addresses, at, create_all, everybody, host, identity, ip, judge, judge_at, judged, member, nft, open,
-    own, remotes, remotes_of,
+use super::fixtures::{
+    addresses, at_stage, binding, create_all, failsafe, host_endpoint, identity, ip, local_pod, member, nft,
+    peer_set, peer_set_allowing, policy_table, table_with_stages, uniform_peers,
 };
 use crate::common::{Scratch, change, done, remove};
 
-/// A row of each kind, and the ends of what rows can say.
+/// Returns the rows for pod policies, including boundary values for addresses, ports and IDs.
 fn all() -> Vec<Row> {
     let range = |first, last, judgement| (ip(first), ip(last), judgement);
     let (allow, deny) = (Judgement::Allow, Judgement::Deny);
@@ -32,22 +32,17 @@ fn all() -> Vec<Row> {
         range("fd00::", "fd00::ffff", allow),
         range("fd00::1:0", "fd00::1:0", deny),
     ];
-    let others = |id, direction, ranges: &[_], otherwise| {
+    let with_ranges = |id, direction, ranges: &[_], otherwise| {
         let ranges = ranges.to_vec();
-        Row::Policy(PolicyRow::PeerSet(PeerSet { ranges, ..everybody(id, direction, otherwise) }))
+        Row::Policy(PolicyRow::PeerSet(PeerSet { ranges, ..uniform_peers(id, direction, otherwise) }))
     };
-    let denied = |remotes, address| {
-        let (remotes, address) = (PeerSetId(remotes), ip(address));
-        Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry { set: remotes, address, judgement: deny }))
+    let denied = |id, address| {
+        let (set, address) = (PeerSetId(id), ip(address));
+        Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry { set, address, judgement: deny }))
     };
     let clients = PortClass::ALL;
-    let class = |protocol, first, last, remotes| PortClass {
-        protocol,
-        first,
-        last,
-        clients,
-        peers: PeerSetId(remotes),
-    };
+    let class =
+        |protocol, first, last, id| PortClass { protocol, first, last, clients, peers: PeerSetId(id) };
     let ports = vec![
         class(0, 0, 0, 1),
         class(1, 0, 65535, 2),
@@ -65,31 +60,31 @@ fn all() -> Vec<Row> {
         is_remote: false,
     };
     let mut rows = vec![
-        judge(0),
-        remotes(1, Ingress, &[]),
-        others(2, Ingress, &parts, allow),
-        others(3, Egress, &everything, deny),
+        policy_table(0),
+        peer_set(1, Ingress, &[]),
+        with_ranges(2, Ingress, &parts, allow),
+        with_ranges(3, Egress, &everything, deny),
         member(1, "10.1.0.1"),
         member(1, "fd00::1"),
         denied(2, "0.0.0.0"),
         denied(3, "255.255.255.255"),
         denied(3, "::"),
         identity(7, Ingress, &[(80, 80, 1), (8000, 9000, 2)], 1),
-        far(identity(8, Ingress, &[(80, 80, 1)], 2)),
+        remote(identity(8, Ingress, &[(80, 80, 1)], 2)),
         Row::Policy(PolicyRow::Identity(silent)),
-        judged(Ingress, "10.2.0.5", 8),
-        judged(Ingress, "10.1.0.5", 7),
-        judged(Egress, "10.1.0.5", u64::MAX),
-        judged(Ingress, "fd00::5", 7),
-        judged(Egress, "fd00::5", u64::MAX),
-        own("10.1.0.5"),
-        own("fd00::5"),
+        binding(Ingress, "10.2.0.5", 8),
+        binding(Ingress, "10.1.0.5", 7),
+        binding(Egress, "10.1.0.5", u64::MAX),
+        binding(Ingress, "fd00::5", 7),
+        binding(Egress, "fd00::5", u64::MAX),
+        local_pod("10.1.0.5"),
+        local_pod("fd00::5"),
     ];
     rows.sort_by_key(Row::key);
     rows
 }
 
-/// What only policies of Calico and links of the node need.
+/// Returns rows that use the features of Calico policies: tiers, ICMP types, client ports, logging and host endpoints.
 fn with_hosts() -> Vec<Row> {
     let (allow, deny, undecided) = (Judgement::Allow, Judgement::Deny, Judgement::Undecided);
     let step = |set, judgement| (AddressSetId(set), judgement);
@@ -99,7 +94,7 @@ fn with_hosts() -> Vec<Row> {
         PeerTier { steps: vec![step(2, Some(allow)), step(1, Some(deny))], end: Some(allow) },
     ];
     let peers = |row: PeerSet| Row::Policy(PolicyRow::PeerSet(row));
-    let by_packet = |id, direction| PeerSet { by_packet: true, ..everybody(id, direction, undecided) };
+    let by_packet = |id, direction| PeerSet { by_packet: true, ..uniform_peers(id, direction, undecided) };
     let range = vec![(ip("10.0.0.0"), ip("10.0.0.255"), deny), (ip("fd00::"), ip("fd00::f"), undecided)];
     let entry = |set, address, judgement| {
         let (set, address) = (PeerSetId(set), ip(address));
@@ -122,13 +117,13 @@ fn with_hosts() -> Vec<Row> {
         class(17, (53, 53), all, 20),
     ];
     let mut rows = vec![
-        judge_at(0, &Stage::ALL),
+        table_with_stages(0, &Stage::ALL),
         addresses(1, &[("10.1.0.0", "10.1.0.255"), ("10.1.2.0", "255.255.255.255"), ("fd00::", "fd00::ff")]),
         addresses(2, &[("0.0.0.0", "0.0.0.0"), ("::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff")]),
         addresses(3, &[]),
-        peers(PeerSet { is_logged: true, ..everybody(20, Ingress, deny) }),
-        peers(PeerSet { is_logged: true, tiers: tiers.clone(), ..everybody(21, Ingress, allow) }),
-        peers(PeerSet { tiers, ..everybody(22, Egress, allow) }),
+        peers(PeerSet { is_logged: true, ..uniform_peers(20, Ingress, deny) }),
+        peers(PeerSet { is_logged: true, tiers: tiers.clone(), ..uniform_peers(21, Ingress, allow) }),
+        peers(PeerSet { tiers, ..uniform_peers(22, Egress, allow) }),
         peers(PeerSet { ranges: range, is_logged: true, ..by_packet(23, Ingress) }),
         peers(by_packet(24, Egress)),
         entry(21, "10.1.0.1", allow),
@@ -137,26 +132,26 @@ fn with_hosts() -> Vec<Row> {
         entry(23, "fd00::2", deny),
         with_ports(identity(30, Ingress, &[], 20), &typed),
         with_ports(identity(31, Ingress, &[], 21), &by_client),
-        at(Stage::Forwarded, identity(32, Ingress, &[(80, 80, 20)], 20)),
-        at(Stage::Forwarded, identity(33, Egress, &[], 22)),
-        at(Stage::BeforeDnat, with_ports(identity(34, Ingress, &[], 23), &typed)),
-        at(Stage::Untracked, with_ports(identity(35, Ingress, &[], 23), &by_client)),
-        at(Stage::Untracked, identity(36, Egress, &[(53, 53, 24)], 24)),
+        at_stage(Stage::Forwarded, identity(32, Ingress, &[(80, 80, 20)], 20)),
+        at_stage(Stage::Forwarded, identity(33, Egress, &[], 22)),
+        at_stage(Stage::BeforeDnat, with_ports(identity(34, Ingress, &[], 23), &typed)),
+        at_stage(Stage::Untracked, with_ports(identity(35, Ingress, &[], 23), &by_client)),
+        at_stage(Stage::Untracked, identity(36, Egress, &[(53, 53, 24)], 24)),
         identity(37, Egress, &[], 22),
-        judged(Ingress, "10.1.0.5", 31),
-        own("10.1.0.5"),
-        host(Stage::Local, Ingress, None, 30),
-        host(Stage::Local, Ingress, Some("eth0"), 31),
-        host(Stage::Local, Egress, Some("br-1.2"), 37),
-        host(Stage::Forwarded, Ingress, None, 32),
-        host(Stage::Forwarded, Egress, Some("eth0"), 33),
-        host(Stage::BeforeDnat, Ingress, Some("eth0"), 34),
-        host(Stage::Untracked, Ingress, None, 35),
-        host(Stage::Untracked, Egress, Some("a-name-of-15-le"), 36),
-        open(Ingress, "0.0.0.0/0", 6, Some(22)),
-        open(Ingress, "10.1.0.0/16", 1, None),
-        open(Egress, "::/0", 17, Some(53)),
-        open(Egress, "2001:db8::7/128", 6, Some(2379)),
+        binding(Ingress, "10.1.0.5", 31),
+        local_pod("10.1.0.5"),
+        host_endpoint(Stage::Local, Ingress, None, 30),
+        host_endpoint(Stage::Local, Ingress, Some("eth0"), 31),
+        host_endpoint(Stage::Local, Egress, Some("br-1.2"), 37),
+        host_endpoint(Stage::Forwarded, Ingress, None, 32),
+        host_endpoint(Stage::Forwarded, Egress, Some("eth0"), 33),
+        host_endpoint(Stage::BeforeDnat, Ingress, Some("eth0"), 34),
+        host_endpoint(Stage::Untracked, Ingress, None, 35),
+        host_endpoint(Stage::Untracked, Egress, Some("a-name-of-15-le"), 36),
+        failsafe(Ingress, "0.0.0.0/0", 6, Some(22)),
+        failsafe(Ingress, "10.1.0.0/16", 1, None),
+        failsafe(Egress, "::/0", 17, Some(53)),
+        failsafe(Egress, "2001:db8::7/128", 6, Some(2379)),
     ];
     for row in &mut rows {
         if let Row::Policy(PolicyRow::HostJudged(row)) = row
@@ -173,7 +168,7 @@ fn with_hosts() -> Vec<Row> {
     rows
 }
 
-/// The same identity, but with these ports.
+/// Replaces an identity's port classes.
 fn with_ports(mut row: Row, ports: &[PortClass]) -> Row {
     if let Row::Policy(PolicyRow::Identity(identity)) = &mut row {
         identity.ports = ports.to_vec();
@@ -181,15 +176,15 @@ fn with_ports(mut row: Row, ports: &[PortClass]) -> Row {
     row
 }
 
-/// The same identity, but of pods of other nodes.
-fn far(mut row: Row) -> Row {
+/// Marks an identity as belonging to pods on other nodes.
+fn remote(mut row: Row) -> Row {
     if let Row::Policy(PolicyRow::Identity(identity)) = &mut row {
         identity.is_remote = true;
     }
     row
 }
 
-/// Takes in what the kernel told.
+/// Updates `host` from the kernel's pending notifications. Returns true if the policy table had to be read again.
 fn follow(kernel: &mut Kernel, host: &mut KernelState) -> bool {
     let notices = kernel.poll_events();
     for notice in notices.rows {
@@ -212,7 +207,7 @@ fn read(kernel: &mut Kernel) -> Vec<Row> {
     rows
 }
 
-/// Plans and takes steps until nothing is left to do.
+/// Plans and applies steps for three rounds, which is enough to reach the desired rows.
 fn settle(kernel: &mut Kernel, host: &mut KernelState, want: &[Row]) {
     for _ in 0..3 {
         let steps = diff(&want.iter().cloned().collect(), host);
@@ -224,19 +219,19 @@ fn settle(kernel: &mut Kernel, host: &mut KernelState, want: &[Row]) {
 }
 
 #[test]
-fn rows_are_read_as_they_were_written() {
+fn rows_round_trip() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
     assert_eq!(policies(&host), []);
     done(&mut kernel, &create_all(&all()));
     assert_eq!(read(&mut kernel), all());
-    // The driver reports what it wrote itself.
+    // The driver reports its own changes directly, so the table does not need to be read again.
     assert!(!follow(&mut kernel, &mut host));
     assert_eq!(policies(&host), all());
     let (listed, text) = nft(&scratch, &["list", "ruleset"]);
     assert!(listed, "{text}");
-    // One by one they go, and nothing else with them.
+    // Remove the rows one at a time. Each removal must leave the other rows untouched.
     let mut left = all();
     while let Some(row) = left.pop() {
         done(&mut kernel, &[remove(row)]);
@@ -249,7 +244,7 @@ fn rows_are_read_as_they_were_written() {
 }
 
 #[test]
-fn rows_of_links_of_the_node_are_read_as_they_were_written() {
+fn host_endpoint_rows_round_trip() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -257,7 +252,7 @@ fn rows_of_links_of_the_node_are_read_as_they_were_written() {
     assert_eq!(read(&mut kernel), with_hosts());
     let (listed, text) = nft(&scratch, &["list", "table", "inet", "tartan-policy"]);
     assert!(listed, "{text}");
-    // The first line may name the program that owns the table.
+    // Skip the first line, which may name the program that owns the table.
     let (_, inside) = text.split_once('\n').unwrap();
     insta::assert_snapshot!(inside);
     follow(&mut kernel, &mut host);
@@ -270,33 +265,35 @@ fn rows_of_links_of_the_node_are_read_as_they_were_written() {
     }
 }
 
-/// Stages come and go, with everything that only they need.
+/// Adding or removing a stage also adds or removes the chains and sets that only that stage needs.
 #[test]
-fn a_table_has_the_chains_of_its_stages() {
+fn stages_are_added_and_removed() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut state = kernel.read(&[]).unwrap();
-    let (deny, local) = (remotes(1, Ingress, &[]), identity(2, Ingress, &[], 1));
-    let of_stage = |stage| [at(stage, identity(3, Ingress, &[], 1)), host(stage, Ingress, Some("eth0"), 3)];
-    let local_link = host(Stage::Local, Ingress, None, 2);
+    let (deny, local) = (peer_set(1, Ingress, &[]), identity(2, Ingress, &[], 1));
+    let of_stage = |stage| {
+        [at_stage(stage, identity(3, Ingress, &[], 1)), host_endpoint(stage, Ingress, Some("eth0"), 3)]
+    };
+    let local_link = host_endpoint(Stage::Local, Ingress, None, 2);
     let wants = [
-        vec![judge(0), deny.clone(), local.clone()],
-        vec![judge_at(1, &[Stage::Local]), deny.clone(), local.clone(), local_link.clone()],
+        vec![policy_table(0), deny.clone(), local.clone()],
+        vec![table_with_stages(1, &[Stage::Local]), deny.clone(), local.clone(), local_link.clone()],
         [
-            vec![judge_at(2, &[Stage::Local, Stage::Forwarded]), deny.clone(), local.clone()],
-            vec![local_link.clone(), open(Ingress, "0.0.0.0/0", 6, Some(22))],
+            vec![table_with_stages(2, &[Stage::Local, Stage::Forwarded]), deny.clone(), local.clone()],
+            vec![local_link.clone(), failsafe(Ingress, "0.0.0.0/0", 6, Some(22))],
             of_stage(Stage::Forwarded).to_vec(),
         ]
         .concat(),
-        // One port takes the place of another that it shares connections with.
+        // Replace a failsafe rule with one that overlaps it.
         vec![
-            judge_at(3, &[Stage::Local]),
+            table_with_stages(3, &[Stage::Local]),
             deny.clone(),
             local.clone(),
             local_link,
-            open(Ingress, "10.0.0.0/8", 6, Some(22)),
+            failsafe(Ingress, "10.0.0.0/8", 6, Some(22)),
         ],
-        vec![judge(4), deny, local],
+        vec![policy_table(4), deny, local],
     ];
     for want in wants.iter().chain(wants.iter().rev()) {
         let mut want = want.clone();
@@ -304,7 +301,7 @@ fn a_table_has_the_chains_of_its_stages() {
         settle(&mut kernel, &mut state, &want);
         assert_eq!((policies(&state), read(&mut kernel)), (want.clone(), want));
     }
-    // The next driver writes what is constant again, and keeps the rest.
+    // A restarted agent rewrites the static chains and keeps the other rows.
     drop(kernel);
     let mut want = wants[2].clone();
     want.sort_by_key(Row::key);
@@ -316,17 +313,19 @@ fn a_table_has_the_chains_of_its_stages() {
     }
 }
 
-/// What is there and what comes may touch.
+/// The old and the new ranges may overlap or be adjacent.
 #[test]
-fn a_set_of_addresses_changes_by_what_differs() {
+fn address_set_is_updated_incrementally() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    let rows = |ranges: &[(&str, &str)]| vec![judge(0), addresses(1, ranges), remotes_of(2, Ingress, 1)];
+    let rows = |ranges: &[(&str, &str)]| {
+        vec![policy_table(0), addresses(1, ranges), peer_set_allowing(2, Ingress, 1)]
+    };
     let first = [("10.0.0.0", "10.0.0.255"), ("10.0.2.0", "10.0.2.255"), ("fd00::", "fd00::1")];
     done(&mut kernel, &create_all(&rows(&first)));
     let mut was = addresses(1, &first);
     for ranges in [
-        // One grows to where another began, which is gone.
+        // One range grows to cover the start of another range, which is removed.
         &[("10.0.0.0", "10.0.2.9"), ("fd00::", "fd00::1")][..],
         &[("10.0.0.0", "10.0.0.255"), ("10.0.2.0", "255.255.255.255"), ("fd00::", "fd00::1")],
         &[("10.0.2.0", "255.255.255.255")],
@@ -340,25 +339,25 @@ fn a_set_of_addresses_changes_by_what_differs() {
     }
 }
 
-/// Debian's `nft` can list all of it.
+/// Also checks that Debian's `nft` can list the whole table.
 #[test]
-fn the_table_reads_as_its_golden_text() {
+fn table_matches_snapshot() {
     let scratch = Scratch::new();
     let rows = [
-        judge(0),
-        remotes(1, Ingress, &[("10.0.0.0", "10.0.255.255")]),
+        policy_table(0),
+        peer_set(1, Ingress, &[("10.0.0.0", "10.0.255.255")]),
         member(1, "10.1.0.1"),
-        remotes(2, Egress, &[("10.0.0.0", "10.0.255.255"), ("fd00::", "fd00::ffff")]),
+        peer_set(2, Egress, &[("10.0.0.0", "10.0.255.255"), ("fd00::", "fd00::ffff")]),
         member(2, "fd00:1::1"),
         identity(3, Ingress, &[(80, 80, 1), (8000, 8999, 1)], 1),
         identity(4, Egress, &[], 2),
-        far(identity(5, Ingress, &[(80, 80, 1)], 1)),
-        judged(Ingress, "10.2.0.5", 5),
-        judged(Ingress, "10.1.0.5", 3),
-        judged(Egress, "10.1.0.5", 4),
-        judged(Ingress, "fd00:1::5", 3),
-        own("10.1.0.5"),
-        own("fd00:1::5"),
+        remote(identity(5, Ingress, &[(80, 80, 1)], 1)),
+        binding(Ingress, "10.2.0.5", 5),
+        binding(Ingress, "10.1.0.5", 3),
+        binding(Egress, "10.1.0.5", 4),
+        binding(Ingress, "fd00:1::5", 3),
+        local_pod("10.1.0.5"),
+        local_pod("fd00:1::5"),
     ];
     done(&mut scratch.kernel(), &create_all(&rows));
     let (listed, text) = nft(&scratch, &["list", "table", "inet", "tartan-policy"]);
@@ -366,15 +365,15 @@ fn the_table_reads_as_its_golden_text() {
     insta::assert_snapshot!(text);
 }
 
-/// Each row becomes what another want says, in place.
+/// Modifies rows of every kind at once, without recreating the table.
 #[test]
-fn rows_change_in_place_together() {
+fn rows_are_updated_in_place() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
     settle(&mut kernel, &mut host, &all());
-    let mut others = all();
-    for row in &mut others {
+    let mut changed = all();
+    for row in &mut changed {
         let Row::Policy(row) = row else { continue };
         match row {
             PolicyRow::Judge(row) => row.epoch = Epoch::of(9),
@@ -398,19 +397,19 @@ fn rows_change_in_place_together() {
             | PolicyRow::Station(_) => {}
         }
     }
-    for want in [&others, &all(), &all()[..9].to_vec(), &others] {
+    for want in [&changed, &all(), &all()[..9].to_vec(), &changed] {
         settle(&mut kernel, &mut host, want);
         assert_eq!(&policies(&host), want);
         assert_eq!(&read(&mut kernel), want);
     }
-    // A table that goes takes everything along.
+    // Deleting the table deletes all rows.
     settle(&mut kernel, &mut host, &[]);
     assert_eq!((policies(&host), read(&mut kernel)), (Vec::new(), Vec::new()));
 }
 
-/// Nothing is changed if one step is refused; each says why, and no pod is let in.
+/// If the kernel rejects one step, nothing changes, every step reports an error, and no pod link is created.
 #[test]
-fn a_transaction_is_taken_whole_or_not_at_all() {
+fn transaction_is_atomic() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
@@ -419,10 +418,10 @@ fn a_transaction_is_taken_whole_or_not_at_all() {
     let token = kernel.adopt(pods.clone_fd());
     let link = Row::Link(crate::common::veth("tt0123456789ab", token, "eth0"));
     let steps = [
-        change(&judge(0), &judge(1)),
+        change(&policy_table(0), &policy_table(1)),
         remove(member(1, "10.1.0.1")),
-        Step::Create { row: judged(Ingress, "10.1.0.6", 99) },
-        Step::Create { row: own("10.1.0.6") },
+        Step::Create { row: binding(Ingress, "10.1.0.6", 99) },
+        Step::Create { row: local_pod("10.1.0.6") },
         Step::Create { row: link.clone() },
     ];
     let answers = kernel.apply(&steps);
@@ -434,25 +433,26 @@ fn a_transaction_is_taken_whole_or_not_at_all() {
     assert!(answers[4].is_err(), "{:?}", answers[4]);
     assert_eq!(read(&mut kernel), all());
     assert_eq!(kernel.read(&[]).unwrap().rows.get(&link.key()), None);
-    // The model refuses that one, too.
+    // The in-memory model of the kernel rejects the same step.
     assert_eq!(host.act(&steps[2]), Err(StepError::NoRuleset));
-    // What something leads to stays, in both.
-    for row in [remotes(1, Ingress, &[]), identity(7, Ingress, &[], 1)] {
+    // Neither the model nor the kernel deletes a row that another row refers to.
+    for row in [peer_set(1, Ingress, &[]), identity(7, Ingress, &[], 1)] {
         let step = remove(row);
         assert!(matches!(host.act(&step), Err(StepError::Kernel { errno: libc::EBUSY, .. })));
         assert!(matches!(kernel.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EBUSY, .. })]));
     }
-    // What is gone already need not be taken away.
+    // Removing a row that does not exist succeeds.
     done(
         &mut kernel,
-        &[remove(member(1, "10.1.0.1")), remove(member(1, "10.1.0.99")), remove(own("fd00::99"))],
+        &[remove(member(1, "10.1.0.1")), remove(member(1, "10.1.0.99")), remove(local_pod("fd00::99"))],
     );
     assert!(!read(&mut kernel).contains(&member(1, "10.1.0.1")));
 }
 
-/// The next hand takes it over: what it did not write itself it writes anew, and elements stay.
+/// Other processes cannot change the table. A restarted agent takes it over, rewrites the static chains and keeps the
+/// rows.
 #[test]
-fn the_table_is_owned_and_taken_over() {
+fn table_is_owned_and_taken_over_after_restart() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     done(&mut kernel, &create_all(&all()));
@@ -464,24 +464,24 @@ fn the_table_is_owned_and_taken_over() {
         nft(&scratch, attempt);
         assert_eq!(read(&mut kernel), all(), "{attempt:?}");
     }
-    // Another hand cannot write it meanwhile.
+    // A second agent cannot write the table while the first one owns it.
     let mut second = scratch.kernel();
     let mut found = read(&mut second);
     let taken_over = Judge { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new() };
     assert_eq!(found[0], Row::Policy(PolicyRow::Judge(taken_over)));
-    let step = change(&found[0], &judge(1));
+    let step = change(&found[0], &policy_table(1));
     assert!(matches!(second.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EPERM, .. })]));
     assert_eq!(read(&mut kernel), all());
     drop(kernel);
     let mut host = second.read(&[]).unwrap();
-    found.splice(..1, [judge(1)]);
+    found.splice(..1, [policy_table(1)]);
     settle(&mut second, &mut host, &found);
     assert_eq!((policies(&host), read(&mut second)), (found.clone(), found));
 }
 
-/// On a kernel whose tables cannot be owned, what others do to them is told, and undone.
+/// Simulates a kernel without table ownership, where other processes can modify the table.
 #[test]
-fn what_others_do_is_seen_and_undone() {
+fn outside_changes_are_detected_and_repaired() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     kernel.own_no_tables();
@@ -512,19 +512,19 @@ fn what_others_do_is_seen_and_undone() {
         assert_eq!(policies(&host), all(), "before {damage}");
         let (done, text) = nft(&scratch, &damage.split(' ').collect::<Vec<_>>());
         assert!(done, "{damage}: {text}");
-        assert!(follow(&mut kernel, &mut host), "{damage} was not told");
-        assert_ne!(policies(&host), all(), "{damage} was not seen");
+        assert!(follow(&mut kernel, &mut host), "no notification for {damage}");
+        assert_ne!(policies(&host), all(), "{damage} was not detected");
         settle(&mut kernel, &mut host, &all());
-        assert_eq!(policies(&host), all(), "{damage} was not undone");
-        assert_eq!(read(&mut kernel), all(), "{damage} was not undone");
+        assert_eq!(policies(&host), all(), "{damage} was not repaired");
+        assert_eq!(read(&mut kernel), all(), "{damage} was not repaired");
         let (_, text) = nft(&scratch, &["list", "ruleset"]);
         assert!(!text.contains("mine") && !text.contains("10.1.0.77"), "{damage}: {text}");
     }
 }
 
-/// Where rows are damaged that nobody asks for yet, what leads to them denies all.
+/// If the table is recreated before its damaged rows are rewritten, those rows deny all traffic in the meantime.
 #[test]
-fn what_is_damaged_stays_shut() {
+fn damaged_rows_fail_closed() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     kernel.own_no_tables();
@@ -539,7 +539,7 @@ fn what_is_damaged_stays_shut() {
     }
     follow(&mut kernel, &mut host);
     let found = host.rows.policy(PolicyKey::Judge).unwrap().clone();
-    done(&mut kernel, &[change(&Row::Policy(found), &judge(1))]);
+    done(&mut kernel, &[change(&Row::Policy(found), &policy_table(1))]);
     follow(&mut kernel, &mut host);
     for id in [1, 7] {
         let Some(PolicyRow::PeerSet(row)) = host.rows.policy(PolicyKey::PeerSet(PeerSetId(id))) else {
@@ -547,8 +547,8 @@ fn what_is_damaged_stays_shut() {
         };
         assert_eq!((row.ranges.len(), row.otherwise), (0, Judgement::Deny));
     }
-    let judged = |direction: Direction| host.rows.policy(PolicyKey::Judged(ip("10.1.0.5"), direction));
-    assert!(Direction::ALL.iter().all(|direction| judged(*direction).is_some()));
+    let binding = |direction: Direction| host.rows.policy(PolicyKey::Judged(ip("10.1.0.5"), direction));
+    assert!(Direction::ALL.iter().all(|direction| binding(*direction).is_some()));
     settle(&mut kernel, &mut host, &all());
     assert_eq!(read(&mut kernel), all());
 }

@@ -1,4 +1,5 @@
-//! Rows in short words, and a router between a client and a server.
+//! Fixtures for the policy tests: short constructors for policy rows, and a network with a client, a router and a
+//! server.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
@@ -19,25 +20,25 @@ pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-pub(crate) fn judge(epoch: u64) -> Row {
-    judge_at(epoch, &[])
+pub(crate) fn policy_table(epoch: u64) -> Row {
+    table_with_stages(epoch, &[])
 }
 
-/// A table that judges links of the node, too.
-pub(crate) fn judge_at(epoch: u64, stages: &[Stage]) -> Row {
+/// Returns the table row with the given host endpoint stages enabled.
+pub(crate) fn table_with_stages(epoch: u64, stages: &[Stage]) -> Row {
     let (epoch, stages) = (Epoch::of(epoch), stages.iter().copied().collect());
     Row::Policy(PolicyRow::Judge(Judge { intact: true, epoch, stages }))
 }
 
-/// Remotes that deny all but their members and ranges.
-pub(crate) fn remotes(id: u64, direction: Direction, allowed: &[(&str, &str)]) -> Row {
+/// Returns a peer set that denies every peer except its members and the `allowed` ranges.
+pub(crate) fn peer_set(id: u64, direction: Direction, allowed: &[(&str, &str)]) -> Row {
     let range = |(first, last): &(&str, &str)| (ip(first), ip(last), Judgement::Allow);
     let ranges = allowed.iter().map(range).collect();
-    Row::Policy(PolicyRow::PeerSet(PeerSet { ranges, ..everybody(id, direction, Judgement::Deny) }))
+    Row::Policy(PolicyRow::PeerSet(PeerSet { ranges, ..uniform_peers(id, direction, Judgement::Deny) }))
 }
 
-/// Remotes that nothing tells apart.
-pub(crate) fn everybody(id: u64, direction: Direction, otherwise: Judgement) -> PeerSet {
+/// Returns a peer set that gives every peer the same verdict.
+pub(crate) fn uniform_peers(id: u64, direction: Direction, otherwise: Judgement) -> PeerSet {
     PeerSet {
         id: PeerSetId(id),
         direction,
@@ -49,11 +50,11 @@ pub(crate) fn everybody(id: u64, direction: Direction, otherwise: Judgement) -> 
     }
 }
 
-/// Remotes that allow those of a set of addresses, and nobody else.
-pub(crate) fn remotes_of(id: u64, direction: Direction, set: u64) -> Row {
+/// Returns a peer set that allows only the addresses in the given address set.
+pub(crate) fn peer_set_allowing(id: u64, direction: Direction, set: u64) -> Row {
     let steps = vec![(AddressSetId(set), Some(Judgement::Allow))];
     let tiers = vec![PeerTier { steps, end: Some(Judgement::Deny) }];
-    Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..everybody(id, direction, Judgement::Deny) }))
+    Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(id, direction, Judgement::Deny) }))
 }
 
 pub(crate) fn addresses(id: u64, ranges: &[(&str, &str)]) -> Row {
@@ -61,8 +62,8 @@ pub(crate) fn addresses(id: u64, ranges: &[(&str, &str)]) -> Row {
     Row::Policy(PolicyRow::AddressSet(AddressSet { id: AddressSetId(id), ranges }))
 }
 
-/// What a link of the node is judged by, or all others.
-pub(crate) fn host(stage: Stage, direction: Direction, link: Option<&str>, identity: u64) -> Row {
+/// Returns a host endpoint that assigns an identity to a link, or to all other links if `link` is `None`.
+pub(crate) fn host_endpoint(stage: Stage, direction: Direction, link: Option<&str>, identity: u64) -> Row {
     Row::Policy(PolicyRow::HostJudged(HostJudged {
         stage,
         direction,
@@ -73,28 +74,29 @@ pub(crate) fn host(stage: Stage, direction: Direction, link: Option<&str>, ident
     }))
 }
 
-pub(crate) fn open(direction: Direction, peers: &str, protocol: u8, port: Option<u16>) -> Row {
+pub(crate) fn failsafe(direction: Direction, peers: &str, protocol: u8, port: Option<u16>) -> Row {
     Row::Policy(PolicyRow::Open(Open { direction, peers: peers.parse().unwrap(), protocol, port }))
 }
 
-pub(crate) fn member(remotes: u64, address: &str) -> Row {
+pub(crate) fn member(peers: u64, address: &str) -> Row {
     let judgement = Judgement::Allow;
     Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry {
-        set: PeerSetId(remotes),
+        set: PeerSetId(peers),
         address: ip(address),
         judgement,
     }))
 }
 
-/// Ports of TCP and UDP lead to remotes, all else to others.
+/// Returns an identity. Each entry of `ports` maps a TCP and UDP port range to a peer set, and all other traffic uses
+/// the peer set `otherwise`.
 pub(crate) fn identity(id: u64, direction: Direction, ports: &[(u16, u16, u64)], otherwise: u64) -> Row {
     let class = |protocol| {
-        move |(first, last, remotes): &(u16, u16, u64)| PortClass {
+        move |(first, last, peers): &(u16, u16, u64)| PortClass {
             protocol,
             first: *first,
             last: *last,
             clients: PortClass::ALL,
-            peers: PeerSetId(*remotes),
+            peers: PeerSetId(*peers),
         }
     };
     let ports = ports.iter().map(class(6)).chain(ports.iter().map(class(17))).collect();
@@ -110,21 +112,21 @@ pub(crate) fn identity(id: u64, direction: Direction, ports: &[(u16, u16, u64)],
     }))
 }
 
-/// The same identity at another stage of the node's own links.
-pub(crate) fn at(stage: Stage, mut row: Row) -> Row {
+/// Moves an identity to the given host endpoint stage.
+pub(crate) fn at_stage(stage: Stage, mut row: Row) -> Row {
     if let Row::Policy(PolicyRow::Identity(identity)) = &mut row {
         identity.stage = stage;
     }
     row
 }
 
-pub(crate) fn judged(direction: Direction, address: &str, identity: u64) -> Row {
+pub(crate) fn binding(direction: Direction, address: &str, identity: u64) -> Row {
     let (address, identity) = (ip(address), IdentityId(identity));
     let about = "shop/web-0".into();
     Row::Policy(PolicyRow::Judged(Judged { direction, address, identity, about }))
 }
 
-pub(crate) fn own(address: &str) -> Row {
+pub(crate) fn local_pod(address: &str) -> Row {
     Row::Policy(PolicyRow::Own(Own { address: ip(address), is_isolated: true, is_judged_to_node: true }))
 }
 
@@ -144,8 +146,8 @@ fn set(scratch: &Scratch, path: &str, value: &str) {
     netns::run_in(scratch.fd(), || std::fs::write(format!("/proc/sys/{path}"), value)).unwrap().unwrap();
 }
 
-/// Three namespaces: a client with two addresses of each family, a router, and a server.
-pub(crate) struct World {
+/// Three network namespaces: a client with two addresses per IP family, a router, and a server.
+pub(crate) struct Topology {
     pub(crate) client: Scratch,
     pub(crate) router: Scratch,
     pub(crate) server: Scratch,
@@ -155,14 +157,14 @@ pub(crate) const CLIENT: [&str; 2] = ["10.1.0.2", "fd00:1::2"];
 pub(crate) const OTHER: [&str; 2] = ["10.1.0.3", "fd00:1::3"];
 pub(crate) const SERVER: [&str; 2] = ["10.2.0.2", "fd00:2::2"];
 
-impl World {
-    pub(crate) fn new() -> World {
-        let world = World { client: Scratch::new(), router: Scratch::new(), server: Scratch::new() };
-        for scratch in [&world.client, &world.router, &world.server] {
-            // Detection of duplicates takes seconds.
+impl Topology {
+    pub(crate) fn new() -> Topology {
+        let net = Topology { client: Scratch::new(), router: Scratch::new(), server: Scratch::new() };
+        for scratch in [&net.client, &net.router, &net.server] {
+            // Disable duplicate address detection, which takes seconds.
             set(scratch, "net/ipv6/conf/default/accept_dad", "0");
         }
-        let (client, router, server) = (&world.client.name, &world.router.name, &world.server.name);
+        let (client, router, server) = (&net.client.name, &net.router.name, &net.server.name);
         let mut lines = vec![
             format!("-n {router} link add c type veth peer name eth0 netns {client}"),
             format!("-n {router} link add s type veth peer name eth0 netns {server}"),
@@ -183,43 +185,43 @@ impl World {
         for (of, link) in [(router, "c"), (router, "s"), (client, "eth0"), (server, "eth0")] {
             lines.push(format!("-n {of} link set {link} up"));
         }
-        for (of, net) in [(client, 1), (server, 2)] {
-            lines.push(format!("-n {of} route add default via 10.{net}.0.1"));
-            lines.push(format!("-n {of} route add default via fd00:{net}::1"));
+        for (of, subnet) in [(client, 1), (server, 2)] {
+            lines.push(format!("-n {of} route add default via 10.{subnet}.0.1"));
+            lines.push(format!("-n {of} route add default via fd00:{subnet}::1"));
         }
         for line in lines {
             let output = Command::new("ip").args(line.split(' ')).output().unwrap();
             assert!(output.status.success(), "ip {line}: {}", String::from_utf8_lossy(&output.stderr));
         }
-        set(&world.router, "net/ipv4/ip_forward", "1");
-        set(&world.router, "net/ipv6/conf/all/forwarding", "1");
-        world.settle();
-        world
+        set(&net.router, "net/ipv4/ip_forward", "1");
+        set(&net.router, "net/ipv6/conf/all/forwarding", "1");
+        net.settle();
+        net
     }
 
-    /// Waits until neighbours find each other.
+    /// Waits until neighbor resolution has completed and the client can reach the server.
     fn settle(&self) {
         for family in 0..2 {
             self.serve(SERVER[family], 7);
             for client in [CLIENT[family], OTHER[family]] {
-                assert!(passes(self, client, SERVER[family], 7), "{client} does not find the server");
+                assert!(passes(self, client, SERVER[family], 7), "{client} cannot reach the server");
             }
         }
     }
 
-    /// Packets with an address of its own for their source come in (`accept_local`).
-    pub(crate) fn let_own_in(&self, scratch: &Scratch) {
+    /// Makes the namespace accept incoming packets whose source is one of its own addresses.
+    pub(crate) fn accept_local_sources(&self, scratch: &Scratch) {
         set(scratch, "net/ipv4/conf/all/accept_local", "1");
         set(scratch, "net/ipv4/conf/all/rp_filter", "0");
     }
 
-    /// A server that sends everything back, until the world's end.
+    /// Starts a UDP echo server in the server's namespace. It runs until the test process exits.
     pub(crate) fn serve(&self, address: &str, port: u16) {
         serve_in(&self.server, address, port);
     }
 }
 
-/// The same in another namespace.
+/// Starts a UDP echo server in the given namespace.
 pub(crate) fn serve_in(scratch: &Scratch, address: &str, port: u16) {
     let socket = socket(scratch, address, port);
     thread::spawn(move || {
@@ -235,7 +237,7 @@ pub(crate) fn socket(scratch: &Scratch, address: &str, port: u16) -> UdpSocket {
     netns::run_in(scratch.netns.as_fd(), bind).unwrap()
 }
 
-/// A client's end of a flow.
+/// The client side of a UDP flow to an echo server.
 pub(crate) struct Flow {
     socket: UdpSocket,
     to: SocketAddr,
@@ -243,8 +245,8 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    pub(crate) fn new(world: &World, from: &str, to: &str, port: u16) -> Flow {
-        Flow::of(&world.client, from, to, port)
+    pub(crate) fn new(net: &Topology, from: &str, to: &str, port: u16) -> Flow {
+        Flow::of(&net.client, from, to, port)
     }
 
     pub(crate) fn of(scratch: &Scratch, from: &str, to: &str, port: u16) -> Flow {
@@ -252,12 +254,12 @@ impl Flow {
         Flow { socket, to: SocketAddr::new(ip(to), port), number: 0 }
     }
 
-    /// Whether an answer comes to one of several packets: a machine that is busy may take its time.
+    /// Returns true if an echo arrives. Tries up to 20 packets, because a busy machine may be slow to reply.
     pub(crate) fn passes(&mut self) -> bool {
         (0..20).any(|_| self.is_answered())
     }
 
-    /// Whether none comes to a packet.
+    /// Sends one packet, and returns true if no echo arrives.
     pub(crate) fn is_cut(&mut self) -> bool {
         !self.is_answered()
     }
@@ -269,7 +271,7 @@ impl Flow {
         let mut buffer = [0; 64];
         while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
             self.socket.set_read_timeout(Some(left)).unwrap();
-            // What is no answer may be a message of ICMP.
+            // Ignore late echoes of earlier packets, and errors caused by ICMP messages.
             if let Ok(4) = self.socket.recv(&mut buffer)
                 && buffer[..4] == self.number.to_be_bytes()
             {
@@ -280,12 +282,12 @@ impl Flow {
     }
 }
 
-/// Whether a new flow passes.
-pub(crate) fn passes(world: &World, from: &str, to: &str, port: u16) -> bool {
-    Flow::new(world, from, to, port).passes()
+/// Returns true if a new flow from the client gets an echo.
+pub(crate) fn passes(net: &Topology, from: &str, to: &str, port: u16) -> bool {
+    Flow::new(net, from, to, port).passes()
 }
 
-/// Whether a new flow does not.
-pub(crate) fn is_refused(world: &World, from: &str, to: &str, port: u16) -> bool {
-    Flow::new(world, from, to, port).is_cut()
+/// Returns true if a new flow from the client gets no echo.
+pub(crate) fn is_denied(net: &Topology, from: &str, to: &str, port: u16) -> bool {
+    Flow::new(net, from, to, port).is_cut()
 }

@@ -1,31 +1,31 @@
-//! Whether what the kernel tells of a set, chain or rule is what is written for it.
+//! Checks whether a set, chain or rule that the kernel dumped matches the one that Tartan would write.
 
 use super::super::uapi::*;
-use super::draft::{encode_chain, encode_rule};
-use super::shape::{Chain, Rule, Set};
+use super::layout::{Chain, Rule, Set};
+use super::transaction::{encode_chain, encode_rule};
 use crate::wire::{self, Attributes};
 
-pub(super) fn is_set(set: &Set, body: &[u8]) -> bool {
+pub(super) fn set_matches(set: &Set, body: &[u8]) -> bool {
     let number = |kind| wire::find(body, kind).and_then(wire::short).unwrap_or(0);
     let wanted = [set.flags, set.key_type(), set.key_length(), set.data_type().unwrap_or(0)];
     [NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_DATA_TYPE].map(number) == wanted
 }
 
-/// A chain and its rules, in order.
-pub(super) fn is_chain(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bool {
+/// Returns true if the dumped chain and its dumped rules match `chain`, with the rules in the same order.
+pub(super) fn chain_matches(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bool {
     const BASE: [u16; 3] = [NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE];
     let wanted = encode_chain(&chain.name);
     let base = |body| BASE.map(|kind| wire::marked(body).find(|(found, ..)| *found == kind));
     let same = base(wanted.as_bytes()).into_iter().zip(base(body)).all(|pair| match pair {
-        (Some((_, holds, wanted)), Some((_, _, found))) => is_within(holds, wanted, found),
+        (Some((_, is_nested, wanted)), Some((_, _, found))) => is_within(is_nested, wanted, found),
         (None, None) => true,
         _ => false,
     });
     same && rules.len() == chain.rules.len()
-        && chain.rules.iter().zip(rules).all(|(wanted, found)| is_rule(wanted, found))
+        && chain.rules.iter().zip(rules).all(|(wanted, found)| rule_matches(wanted, found))
 }
 
-fn is_rule(rule: &Rule, body: &[u8]) -> bool {
+fn rule_matches(rule: &Rule, body: &[u8]) -> bool {
     let wanted = encode_rule(Attributes::default(), rule);
     let [ours, found] = [wanted.as_bytes(), body].map(|body| {
         let list = wire::find(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
@@ -33,39 +33,39 @@ fn is_rule(rule: &Rule, body: &[u8]) -> bool {
     });
     wire::find(wanted.as_bytes(), NFTA_RULE_USERDATA) == wire::find(body, NFTA_RULE_USERDATA)
         && ours.len() == found.len()
-        && ours.iter().zip(found).all(|(wanted, found)| is_expression(wanted, found))
+        && ours.iter().zip(found).all(|(wanted, found)| expression_matches(wanted, found))
 }
 
-/// The kernel may tell more of an expression than was asked for: it is what is usual then.
-fn is_expression(wanted: &[u8], found: &[u8]) -> bool {
-    let [(name, wanted), (same_name, found)] = [wanted, found].map(|bytes| {
+/// Compares two expressions. The kernel's dump may contain extra attributes with default values, which are ignored.
+fn expression_matches(wanted: &[u8], found: &[u8]) -> bool {
+    let [(name, wanted), (found_name, found)] = [wanted, found].map(|bytes| {
         let name = wire::find(bytes, NFTA_EXPR_NAME).and_then(wire::text).unwrap_or_default();
         (name, wire::find(bytes, NFTA_EXPR_DATA).unwrap_or_default())
     });
     let registers = registers(name);
-    // What was counted is not what was written.
-    name == same_name
+    // Counter values change with traffic, so they are not compared.
+    name == found_name
         && (name == "counter"
-            || wire::marked(wanted).all(|(kind, holds, wanted)| {
+            || wire::marked(wanted).all(|(kind, is_nested, wanted)| {
                 let Some(found) = wire::find(found, kind) else { return false };
                 if registers.contains(&kind) {
                     return register(wanted) == register(found);
                 }
-                is_within(holds, wanted, found)
+                is_within(is_nested, wanted, found)
             }))
 }
 
-/// Whether all attributes are among those found, or the bytes are the same.
-fn is_within(holds: bool, wanted: &[u8], found: &[u8]) -> bool {
-    if !holds {
+/// For a nested attribute, returns true if `found` contains everything in `wanted`. Otherwise compares the bytes.
+fn is_within(is_nested: bool, wanted: &[u8], found: &[u8]) -> bool {
+    if !is_nested {
         return wanted == found;
     }
-    wire::marked(wanted).all(|(kind, holds, wanted)| {
-        wire::find(found, kind).is_some_and(|found| is_within(holds, wanted, found))
+    wire::marked(wanted).all(|(kind, is_nested, wanted)| {
+        wire::find(found, kind).is_some_and(|found| is_within(is_nested, wanted, found))
     })
 }
 
-/// Which attributes of an expression are registers.
+/// Returns the attributes of an expression type that hold register numbers.
 fn registers(name: &str) -> &'static [u16] {
     match name {
         "ct" => &[NFTA_CT_DREG, NFTA_CT_SREG],
@@ -81,8 +81,8 @@ fn registers(name: &str) -> &'static [u16] {
     }
 }
 
-/// A register of 16 bytes is four of 4 bytes, and the kernel tells of it by the larger one's number where it can
-/// (net/netfilter/nf_tables_api.c, `nft_dump_register`).
+/// Normalizes a register number. Each 16-byte register overlaps four 4-byte registers, and the kernel dumps the number
+/// of the 16-byte register where it can (net/netfilter/nf_tables_api.c, `nft_dump_register`).
 fn register(value: &[u8]) -> Option<u32> {
     wire::short(value).map(|number| match number {
         NFT_REG_1..=NFT_REG_4 => NFT_REG32_00 + (number - NFT_REG_1) * 4,

@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 use std::time::Instant;
 
 use tartan_dataplane::Denial;
-use tartan_decide::{Denials, World};
+use tartan_decide::{Denials, World, query};
 use tracing::info;
 
 use crate::kernel::NodeKernel;
@@ -49,7 +49,7 @@ impl DenialLog {
             if !packet.is_logged {
                 self.heard.note(world, &packet, moment);
                 if written < MOST_LINES
-                    && let Some(line) = world.report_logged_for_peer(&packet)
+                    && let Some(line) = query::report_logged_for_peer(world, &packet)
                 {
                     written += 1;
                     for_peers.push(line);
@@ -60,7 +60,10 @@ impl DenialLog {
             }
         });
         self.lines = (moment.as_secs(), written);
-        world.report_logged(&logged).iter().chain(&for_peers).for_each(|line| info!("policy log: {line}"));
+        query::report_logged(world, &logged)
+            .iter()
+            .chain(&for_peers)
+            .for_each(|line| info!("policy log: {line}"));
     }
 
     /// Takes in all there is, and tries again to listen where another program did before.

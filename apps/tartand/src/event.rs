@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_decide::ProxyQuestion;
+use tartan_decide::{ProxyQuestion, query};
 
 use crate::authorizer::{Answered, QuestionSink};
 use crate::cluster::{ClusterEvent, EventSink, LeaveRequest};
@@ -88,7 +88,7 @@ impl Inbox {
     pub fn proxy_questions(&self) -> QuestionSink {
         let inbox = self.clone();
         Arc::new(move |question: ProxyQuestion, answered: Answered| {
-            let answer = move |view: &View<'_>| answered(view.state.world().answer_proxy(&question));
+            let answer = move |view: &View<'_>| answered(query::answer_proxy(view.state.world(), &question));
             inbox.put(Event::Query(Query::new(Needs::NOTHING, answer)))
         })
     }

@@ -56,7 +56,7 @@ impl Directory for Containers {
         let name = name.to_owned();
         let answer = move |view: &View<'_>| match view.addresses_named(&name, client) {
             // Before the initial sync, a missing name does not mean that there is no such container.
-            None if !view.state.world().in_sync() => Err(NotNow),
+            None if !view.state.world().local.in_sync() => Err(NotNow),
             known => Ok(known),
         };
         self.0.ask(Needs::NOTHING, PATIENCE, answer).unwrap_or(Err(NotNow))

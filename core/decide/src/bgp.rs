@@ -1,8 +1,8 @@
 //! What BGP is to do on this node: with whom it speaks, and what it announces.
 
-mod filters;
-mod gaps;
-mod sessions;
+pub(crate) mod filters;
+pub(crate) mod gaps;
+pub(crate) mod sessions;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,29 +14,33 @@ use tartan_bgp::{AnyCommunity, Asn, PeerConfig, Role, SpeakerConfig};
 use tartan_dataplane::{NextHop, NextHops, Route};
 use tartan_model::{Cidr, Encryption, Family, InterfaceAddress, Mtu, Node, NodeId, Pool};
 use tartan_objects::calico::{self, BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
-use tartan_objects::network::{Bgp, BgpRole, BgpRouter, Network};
+use tartan_objects::network::{BgpRole, BgpRouter};
 use tartan_objects::secret::SecretKeyRef;
 use tartan_rib::Bounds;
 
+use crate::bgp::sessions::Sessions;
 use crate::lower::learned_route;
 use crate::{Choice, PeerRoutes, Scope, World};
-use sessions::Sessions;
-
-pub use gaps::SessionGap;
 
 /// After how many seconds without a message a peer is taken to be dead.
 const HOLD_TIME: u16 = 90;
+
 /// For how many seconds peers keep this node's routes while its agent restarts.
 const RESTART_TIME: u16 = 120;
+
 /// The most blocks that a node may announce.
 const MAX_BLOCKS: usize = 10_000;
+
 /// How often BFD sends a packet to each peer.
 const BFD_INTERVAL: Duration = Duration::from_millis(200);
+
 /// How many packets have to be missing until BFD has failed.
 const BFD_MULTIPLIER: NonZeroU8 = NonZeroU8::new(3).unwrap();
+
 /// For every so many nodes the interval between them grows by another [`BFD_INTERVAL`], so that a node never sends more
 /// packets a second than with this number.
 const BFD_NODES: usize = 100;
+
 /// The label with which Kubernetes keeps a node out of load balancing ("Well-Known Labels, Annotations and Taints").
 const NO_SERVICES: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
@@ -101,114 +105,108 @@ impl RouteFacts {
     }
 }
 
-impl World {
-    /// How this node presents itself; None if no network's routes are told by BGP, or the node has no address.
-    pub fn bgp_speaker(&self) -> Option<SpeakerConfig> {
-        let usual = self.usual_asn()?;
-        let own = self.own_node().filter(|own| !own.addresses.is_empty())?;
-        let (part, router_id) = (self.part(&own, usual), router_id(&own));
-        Some(SpeakerConfig {
-            asn: part.asn,
-            router_id,
-            cluster_id: part.cluster.unwrap_or(router_id),
-            addresses: own.addresses.iter().map(InterfaceAddress::address).collect(),
-            hold_time: HOLD_TIME,
-            restart_time: RESTART_TIME,
-        })
-    }
+/// How this node presents itself; None if no network's routes are told by BGP, or the node has no address.
+pub fn bgp_speaker(world: &World) -> Option<SpeakerConfig> {
+    let usual = sessions::default_asn(world)?;
+    let own = world.local.node().filter(|own| !own.addresses.is_empty())?;
+    let (part, router_id) = (sessions::settings_of(world, &own, usual), router_id(&own));
+    Some(SpeakerConfig {
+        asn: part.asn,
+        router_id,
+        cluster_id: part.cluster.unwrap_or(router_id),
+        addresses: own.addresses.iter().map(InterfaceAddress::address).collect(),
+        hold_time: HOLD_TIME,
+        restart_time: RESTART_TIME,
+    })
+}
 
-    /// With whom it speaks: the other nodes, and the routers that networks and BGPPeers name.
-    pub fn bgp_peers(&self) -> BTreeMap<IpAddr, BgpPeer> {
-        let own = self.own_node().filter(|own| !own.addresses.is_empty());
-        let Some((own, usual)) = own.zip(self.usual_asn()) else { return BTreeMap::new() };
-        Sessions::new(self, &own, usual).all()
-    }
+/// With whom it speaks: the other nodes, and the routers that networks and BGPPeers name.
+pub fn bgp_peers(world: &World) -> BTreeMap<IpAddr, BgpPeer> {
+    let own = world.local.node().filter(|own| !own.addresses.is_empty());
+    let Some((own, usual)) = own.zip(sessions::default_asn(world)) else { return BTreeMap::new() };
+    Sessions::new(world, &own, usual).all()
+}
 
-    /// The routers outside that nodes speak with, whoever names them and for whichever nodes.
-    pub(crate) fn bgp_routers(&self) -> impl Iterator<Item = IpAddr> {
-        let of_networks = self.bgp_networks().flat_map(|(_, bgp)| &bgp.peers).map(|router| router.address);
-        let is_spoken = self.bgp_networks().next().is_some();
-        let written = self.objects.all::<calico::BgpPeer>().filter_map(|peer| peer.spec.peer_ip);
-        of_networks.chain(written.filter(move |_| is_spoken).map(|PeerAddress(address)| address))
-    }
+/// The routers outside that nodes speak with, whoever names them and for whichever nodes.
+pub(crate) fn bgp_routers(world: &World) -> impl Iterator<Item = IpAddr> {
+    let of_networks =
+        world.networks.with_bgp(&world.local).flat_map(|(_, bgp)| &bgp.peers).map(|router| router.address);
+    let is_spoken = world.networks.with_bgp(&world.local).next().is_some();
+    let written = world.objects.all::<calico::BgpPeer>().filter_map(|peer| peer.spec.peer_ip);
+    of_networks.chain(written.filter(move |_| is_spoken).map(|PeerAddress(address)| address))
+}
 
-    /// The routers outside that are on no network of the uplink: other links may have them.
-    pub fn routers_off_uplink(&self) -> Vec<IpAddr> {
-        let own = || self.uplink.iter().flat_map(|uplink| &uplink.addresses);
-        let is_off = |router: &IpAddr| !own().any(|own| own.network().contains(*router));
-        self.bgp_routers().filter(is_off).collect()
-    }
+/// The routers outside that are on no network of the uplink: other links may have them.
+pub fn routers_off_uplink(world: &World) -> Vec<IpAddr> {
+    let own = || world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
+    let is_off = |router: &IpAddr| !own().any(|own| own.network().contains(*router));
+    bgp_routers(world).filter(is_off).collect()
+}
 
-    /// What this node announces: its blocks, and the ranges of Services.
-    pub fn bgp_prefixes(&self) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
-        let own = self.objects.bgp_configuration(&format!("{OF_NODE}{}", self.name));
-        let own = own.filter(|own| !own.prefix_advertisements.is_empty());
-        let advertisements = own.or_else(|| self.objects.bgp_configuration(GLOBAL));
-        let communities = |prefix: &Cidr| {
-            let values = advertisements.into_iter().flat_map(|spec| spec.communities_of(prefix));
-            values.map(filters::community).collect()
-        };
-        let networks = self.bgp_networks();
-        let blocks = networks.flat_map(|(network, _)| self.served_blocks(&network.name, &self.this));
-        let prefixes = blocks.chain(self.announced_services());
-        prefixes.map(|prefix| (prefix, communities(&prefix))).collect()
-    }
+/// What this node announces: its blocks, and the ranges of Services.
+pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
+    let own = world.objects.bgp_configuration(&format!("{OF_NODE}{}", world.local.name()));
+    let own = own.filter(|own| !own.prefix_advertisements.is_empty());
+    let advertisements = own.or_else(|| world.objects.bgp_configuration(GLOBAL));
+    let communities = |prefix: &Cidr| {
+        let values = advertisements.into_iter().flat_map(|spec| spec.communities_of(prefix));
+        values.map(filters::community).collect()
+    };
+    let networks = world.networks.with_bgp(&world.local);
+    let blocks = networks.flat_map(|(network, _)| world.ipam.served_blocks(&network.name, &world.local.id()));
+    let prefixes = blocks.chain(announced_services(world));
+    prefixes.map(|prefix| (prefix, communities(&prefix))).collect()
+}
 
-    /// Whether routers outside can send packets for some of this node's prefixes to other nodes.
-    pub fn has_bgp_stand_in(&self) -> bool {
-        let has_router = self.bgp_routers().next().is_some();
-        has_router && self.peers().next().is_some() && self.announced_services().next().is_some()
-    }
+/// Whether routers outside can send packets for some of this node's prefixes to other nodes.
+pub fn has_bgp_stand_in(world: &World) -> bool {
+    let has_router = bgp_routers(world).next().is_some();
+    has_router && world.peers.iter().next().is_some() && announced_services(world).next().is_some()
+}
 
-    /// The ranges of Services, and addresses in them that have an endpoint here only, unless routers outside must not send this node
-    /// what is for them.
-    fn announced_services(&self) -> impl Iterator<Item = Cidr> {
-        let is_left_out =
-            |own: &Node| self.objects.node_labels(own).get(NO_SERVICES).is_some_and(|it| it == "true");
-        let own = self.own_node().filter(|own| !is_left_out(own));
-        let configuration = own.and_then(|_| self.objects.bgp_configuration(GLOBAL));
-        let ranges = move || configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges);
-        let is_announced = move |address: &&IpAddr| ranges().any(|range| range.contains(**address));
-        let local = self.local_services.iter().filter(is_announced).map(|address| Cidr::host(*address));
-        configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges).chain(local)
-    }
+/// The ranges of Services, and addresses in them that have an endpoint here only, unless routers outside must not send this node
+/// what is for them.
+fn announced_services(world: &World) -> impl Iterator<Item = Cidr> {
+    let is_left_out =
+        |own: &Node| world.objects.node_labels(own).get(NO_SERVICES).is_some_and(|it| it == "true");
+    let own = world.local.node().filter(|own| !is_left_out(own));
+    let configuration = own.and_then(|_| world.objects.bgp_configuration(GLOBAL));
+    let ranges = move || configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges);
+    let is_announced = move |address: &&IpAddr| ranges().any(|range| range.contains(**address));
+    let local = world.local.local_services().iter().filter(is_announced).map(|address| Cidr::host(*address));
+    configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges).chain(local)
+}
 
-    /// The blocks of another node to which routes come by BGP, and not from here, each with its next hop as the store has it.
-    pub fn bgp_blocks_of(&self, node: &NodeId) -> Vec<(Cidr, NextHop)> {
-        if self.bgp_networks().next().is_none() {
-            return Vec::new();
-        }
-        let Some(Choice::Peer(choice)) = self.decide(&Scope::Peer(*node)).choice else { return Vec::new() };
-        let learned = choice.routes.iter().filter(|reach| reach.is_learned(&reach.selected));
-        let by = |reach: &PeerRoutes| NextHop::new(reach.selected.underlay.remote, reach.uplink.clone());
-        learned.flat_map(|reach| reach.blocks.iter().map(move |(block, _)| (*block, by(reach)))).collect()
+/// The blocks of another node to which routes come by BGP, and not from here, each with its next hop as the store has it.
+pub fn bgp_blocks_of(world: &World, node: &NodeId) -> Vec<(Cidr, NextHop)> {
+    if world.networks.with_bgp(&world.local).next().is_none() {
+        return Vec::new();
     }
+    let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(*node)).choice else { return Vec::new() };
+    let learned = choice.routes.iter().filter(|reach| reach.is_learned(&reach.selected));
+    let by = |reach: &PeerRoutes| NextHop::new(reach.selected.underlay.remote, reach.uplink.clone());
+    learned.flat_map(|reach| reach.blocks.iter().map(move |(block, _)| (*block, by(reach)))).collect()
+}
 
-    /// What this node knows of the routes that it learns.
-    pub fn route_facts(&self) -> RouteFacts {
-        let mut sources = Vec::new();
-        for (network, _) in self.bgp_networks() {
-            let source = |pool: &Pool| Some((pool.cidr(), self.source(&network.name, pool.family())?));
-            sources.extend(network.pools.iter().filter_map(source));
-        }
-        let own = self.uplink.as_ref().map_or(Mtu::ETHERNET, |uplink| uplink.mtu);
-        let smaller = self.peers().filter(|peer| !sources.is_empty() && peer.mtu < own);
-        let mtus =
-            smaller.flat_map(|peer| peer.addresses.iter().map(move |address| (address.address(), peer.mtu)));
-        let pools = self.networks.values().flat_map(|network| &network.pools);
-        let encrypted = pools.filter_map(|pool| match self.encryption() {
-            Encryption::Off => None,
-            // Routes to whole blocks serve the peers without keys, and have a lower priority than tunnel routes.
-            Encryption::Preferred => Some((pool.cidr(), pool.block_size().saturating_add(1))),
-            Encryption::Required => Some((pool.cidr(), 0)),
-        });
-        RouteFacts { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
+/// What this node knows of the routes that it learns.
+pub fn route_facts(world: &World) -> RouteFacts {
+    let mut sources = Vec::new();
+    for (network, _) in world.networks.with_bgp(&world.local) {
+        let source = |pool: &Pool| Some((pool.cidr(), world.ipam.source(&network.name, pool.family())?));
+        sources.extend(network.pools.iter().filter_map(source));
     }
-
-    fn bgp_networks(&self) -> impl Iterator<Item = (&Network, &Bgp)> {
-        let served = self.networks.values().filter(|network| self.unserved(network).is_none());
-        served.filter_map(|network| Some((network, network.bgp.as_ref()?)))
-    }
+    let own = world.local.uplink().map_or(Mtu::ETHERNET, |uplink| uplink.mtu);
+    let smaller = world.peers.iter().filter(|peer| !sources.is_empty() && peer.mtu < own);
+    let mtus =
+        smaller.flat_map(|peer| peer.addresses.iter().map(move |address| (address.address(), peer.mtu)));
+    let pools = world.networks.iter().flat_map(|network| &network.pools);
+    let encrypted = pools.filter_map(|pool| match world.networks.encryption() {
+        Encryption::Off => None,
+        // Routes to whole blocks serve the peers without keys, and have a lower priority than tunnel routes.
+        Encryption::Preferred => Some((pool.cidr(), pool.block_size().saturating_add(1))),
+        Encryption::Required => Some((pool.cidr(), 0)),
+    });
+    RouteFacts { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
 }
 
 /// A role as the speaker knows it.

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family, Mtu, Name, NetworkName, NoUplink, NodeId, NodeName, Path, PodName};
+use tartan_model::{Cidr, Family, Mtu, Name, Names, NetworkName, NoUplink, NodeId, NodeName, Path, PodName};
 use tartan_paths::Reason;
 use tartan_policy::form::PolicyId;
 use thiserror::Error;
 
-use crate::{Conflict, Names, NoFreeBlock, SessionGap};
+use crate::{Conflict, NoFreeBlock, SessionGap};
 
 /// Something that cannot be done, for a person.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -1,70 +1,66 @@
-//! The one decision: what this node knows ([`World`]), how it comes to know it ([`World::apply`]), what follows
-//! from it ([`World::decide`]) and what that means for the kernel ([`lower`]).
+//! Decides what this node's kernel should contain. This crate does no I/O.
+//!
+//! 1. [`World::apply`] takes an [`Update`], such as a new node or a CNI request, and returns the [`Scope`]s that it affects.
+//! 2. [`World::decide`] computes the [`Decision`] for one scope: the desired state, and what to write to the cluster's store.
+//! 3. [`lower`] turns the desired state into rows, which are kernel objects as values.
+//!
+//! The [`World`] consists of parts with private fields. The functions in [`query`] only read it.
 #![allow(missing_docs, reason = "items whose name says everything have no comment")]
 
-mod aliases;
-mod attach;
-mod bandwidth;
+mod addresses;
+mod apply;
 mod bgp;
-mod blocks;
-mod calls;
-mod check;
 mod choice;
 mod condition;
-mod conflict;
 mod containers;
 mod decide;
-mod denials;
-mod egress;
-mod ends;
-mod explain;
-mod fact;
-mod forecast;
-mod holder;
-mod hosts;
-mod judge;
-mod learn;
+mod ipam;
+mod local;
 mod lower;
+mod maps;
+mod networks;
 mod objects;
-mod open;
 mod paths;
-mod places;
-mod pools;
-mod probe_targets;
-mod proxies;
-mod remarks;
-mod report;
-mod request;
-mod running;
+mod peers;
+mod policy;
+pub mod query;
+mod refused;
+mod scope;
 mod segment;
-mod sleeve;
-mod survey;
+mod update;
 mod workloads;
 mod world;
 
-pub use bgp::{BgpPeer, RouteFacts, SessionGap};
-pub use blocks::{NoFreeBlock, PoolBlocks, ReleasedAddress};
-pub use calls::{Lasts, ProxyAnswer, ProxyQuestion, RefusedCall};
-pub use check::{Sides, differences};
+pub use bgp::gaps::SessionGap;
+pub use bgp::{BgpPeer, RouteFacts};
 pub use choice::{
     Bridge, Choice, Claim, Decision, EndpointChoice, NetworkChoice, NodeChoice, PeerChoice, PeerRoutes,
     PeerStations, PodNetwork, RetriedPath, SegmentChoice,
 };
 pub use condition::Condition;
-pub use conflict::{Conflict, MOST_POOLS};
-pub use containers::{Description, Reservation};
-pub use denials::{Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE};
-pub use egress::EgressRules;
-pub use explain::{Unexplained, Ways};
-pub use fact::{Attach, Effects, Record, Refused, Update};
-pub use forecast::Forecast;
-pub use lower::{GATEWAY_IPV4, GATEWAY_IPV6, inside, is_learned, is_retried, lower};
+pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
+pub use ipam::request::{AddressRequest, Reservation};
+pub use ipam::state::{Allocations, Loan, ReleasedAddress};
+pub use local::LocalNode;
+pub use lower::endpoint::inside;
+pub use lower::{GATEWAY_IPV4, GATEWAY_IPV6, is_learned, is_retried, lower};
+pub use networks::conflict::{Conflict, MOST_POOLS};
+pub use networks::egress::EgressRules;
+pub use networks::state::Networks;
 pub use objects::Objects;
 pub use paths::Seal;
-pub use report::{Probed, added, report_route, worst};
-pub use request::AddressRequest;
-pub use segment::{Loan, Station};
-pub use sleeve::{SleevePeer, SleeveSetup};
+pub use paths::sleeve::{SleevePeer, SleeveSetup};
+pub use peers::Peers;
+pub use policy::state::PolicyState;
+pub use query::calls::{Lasts, ProxyAnswer, ProxyQuestion, RefusedCall};
+pub use query::check::Sides;
+pub use query::denials::{Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE};
+pub use query::explain::{Unexplained, Ways};
+pub use query::forecast::Forecast;
+pub use query::report::Probed;
+pub use refused::Refused;
+pub use scope::Scope;
+pub use segment::Station;
 pub use tartan_ipam::capacity;
 pub use tartan_model::Names;
 pub use tartan_paths::PathState;
@@ -72,5 +68,6 @@ pub use tartan_policy::Touched;
 pub use tartan_policy::call::{Call, HttpCall};
 pub use tartan_policy::calls::Calls;
 pub use tartan_policy::explain::Step;
-pub use workloads::RemoteEndpoint;
-pub use world::{Attached, Phase, Scope, World};
+pub use update::{Attach, Description, Effects, Record, Update};
+pub use workloads::state::{Attached, Phase, RemoteEndpoint, Workloads};
+pub use world::World;

@@ -1,32 +1,30 @@
 //! Lowering: choices written down as rows of the kernel's tables.
 
-mod endpoint;
-mod segment;
+pub(crate) mod bandwidth;
+pub(crate) mod endpoint;
+pub(crate) mod segment;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
-use tartan_dataplane::Scope as AddressScope;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{
     Address, Element, ElementValue, Fdb, Link, LinkKind, Neighbor, NetnsToken, NextHops, Parts, Protocol,
-    Route, RouteKind, Row, Ruleset, Sysctl, SysctlKey,
+    Route, RouteKind, Row, Ruleset, Scope as AddressScope, Sysctl, SysctlKey,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
 use tartan_objects::network::VxlanDriver;
 use tartan_paths::SelectedPath;
 
+use crate::lower::endpoint::{lower_endpoint, lower_guard};
+use crate::lower::segment::{lower_segment, lower_stations};
 use crate::segment::vxlan_port;
 use crate::{Choice, NetworkChoice, NodeChoice, PeerChoice, PeerRoutes, RetriedPath};
-use endpoint::{lower_endpoint, lower_guard};
-use segment::{lower_segment, lower_stations};
-
-pub use endpoint::inside;
-pub(crate) use endpoint::{has_loopback_ports, host_mac, pod_address, routes_of};
 
 /// The gateway of every routed pod for IPv4: an address of the host's end (link-local, RFC 3927).
 pub const GATEWAY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
+
 /// The gateway of every routed pod for IPv6: an address of the host's end.
 pub const GATEWAY_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 
@@ -45,6 +43,7 @@ const LOOSE: u32 = 2;
 
 /// The ports that agents talk to each other by: no pod reaches them on a node.
 const CONTROL: [(Protocol, u16); 3] = [(Protocol::Udp, 8473), (Protocol::Tcp, 8474), (Protocol::Udp, 8474)];
+
 /// The same of BGP, where it is spoken, and of BFD beside it.
 pub(crate) const BGP: [(Protocol, u16); 2] = [(Protocol::Tcp, 179), (Protocol::Udp, 3784)];
 

@@ -7,7 +7,7 @@ use tartan_model::{Node, NodeName, ObjectName};
 use tartan_objects::calico::{BgpConfiguration, BgpConfigurationSpec, CalicoNode};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, ObjectType};
 
-use crate::workloads::put;
+use crate::maps::put;
 
 /// The label that holds a node's name (Kubernetes, "Well-Known Labels, Annotations and Taints").
 const HOSTNAME: &str = "kubernetes.io/hostname";

@@ -26,11 +26,11 @@ impl Absentees {
     /// # Errors
     /// When this node is among them: its view of the others cannot be trusted then.
     pub(super) fn find(world: &World, ids: &[NodeId]) -> Result<Absentees, Failure> {
-        if let Some(own) = world.own_node().filter(|own| ids.contains(&own.id)) {
+        if let Some(own) = world.local.node().filter(|own| ids.contains(&own.id)) {
             let reason = "its agent has lost its lease in the store; see: tartan status";
             return Err(not_in_force(&[format!("{}: {reason}", own.name)]));
         }
-        let peers: Vec<&Node> = world.peers().filter(|peer| ids.contains(&peer.id)).collect();
+        let peers: Vec<&Node> = world.peers.iter().filter(|peer| ids.contains(&peer.id)).collect();
         let mut names: Vec<NodeName> = peers.iter().map(|peer| peer.name.clone()).collect();
         names.sort();
         let mut targets = if names.is_empty() { Vec::new() } else { health::targets(world, &names)? };
@@ -73,9 +73,9 @@ fn not_in_force(reasons: &[String]) -> Failure {
 
 /// The peer's own address, which answers also where no path of the pod network works.
 fn underlay_target(world: &World, peer: &Node, family: Family) -> Option<ProbeTarget> {
-    let own = world.own_node()?;
+    let own = world.local.node()?;
     Some(ProbeTarget {
-        network: world.networks().next()?.name.clone(),
+        network: world.networks.iter().next()?.name.clone(),
         path: Path::Direct,
         local: own.address(family)?,
         // Behind NAT it would be the router that answers.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{EndingConnection, GraphEdge, LintRow, Plan};
 use tartan_dataplane::Connection;
-use tartan_decide::{Forecast, Update, World};
+use tartan_decide::{Forecast, Update, World, query};
 use tartan_kernel::trim_heap;
 use tartan_objects::object::Object;
 
@@ -40,7 +40,7 @@ impl SocketApi {
 
     /// Rules that do not do what they seem to.
     pub(super) fn lint(&self) -> Result<Vec<LintRow>, Failure> {
-        self.ask_world(World::lint_policies)
+        self.ask_world(query::lint_policies)
     }
 
     /// The selectors in these objects that would match nothing.
@@ -52,7 +52,7 @@ impl SocketApi {
             let _ = world.apply(update);
         }
         world.finish_batch();
-        let rows = world.unmatched_selectors(&names);
+        let rows = query::unmatched_selectors(&world, &names);
         drop(world);
         trim_heap();
         Ok(rows)
@@ -60,12 +60,12 @@ impl SocketApi {
 
     /// How many groups the graph leaves out.
     pub(super) fn groups_left_out(&self) -> Result<u64, Failure> {
-        self.ask_world(World::groups_left_out)
+        self.ask_world(query::skipped_groups)
     }
 
     /// Who may talk to whom.
     pub(super) fn graph(&self) -> Result<Vec<GraphEdge>, Failure> {
-        self.ask_world(World::allowed_connections)
+        self.ask_world(query::allowed_connections)
     }
 
     /// This node's living connections that staged policies would end.
@@ -99,7 +99,8 @@ impl StagedCount {
             return count;
         }
         // Most clusters have none, and a node may have many connections.
-        let are_needed = inbox.ask(Needs::NOTHING, patience, |view| view.state.world().has_staged_policies());
+        let are_needed =
+            inbox.ask(Needs::NOTHING, patience, |view| query::has_staged_policies(view.state.world()));
         let lent = are_needed.and_then(|are_needed| {
             are_needed.then(|| inbox.ask(Needs::CONNECTIONS, patience, lent)).transpose()
         });
@@ -120,8 +121,8 @@ fn lent(view: &View<'_>) -> (Box<World>, Vec<Connection>) {
 }
 
 fn ending((world, connections): (Box<World>, Vec<Connection>)) -> Vec<EndingConnection> {
-    let staged = world.with_staged();
-    let ending = staged.map(|staged| world.ending_connections(&staged, &connections));
+    let staged = query::with_staged(&world);
+    let ending = staged.map(|staged| query::ending_connections(&world, &staged, &connections));
     drop(world);
     trim_heap();
     ending.unwrap_or_default()

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use tartan_dataplane::Reason;
-use tartan_decide::PoolBlocks;
+use tartan_decide::{PoolBlocks, query};
 use tartan_model::{Family, IfName};
 use tartan_probe::{Counters, Health};
 
@@ -45,7 +45,7 @@ pub(super) fn collect(
     let _whole = metrics.hold();
     metrics.healthy.set(i64::from(view.reasons(members).is_empty()));
     metrics.ready.set(i64::from(view.unreadiness(members, is_answering).is_empty()));
-    metrics.endpoints.set(count(view.state.world().endpoints().count()));
+    metrics.endpoints.set(count(view.state.world().workloads.endpoints().count()));
     metrics.authorizer.set_pods(count(view.pods.answered_proxies()));
     let kind = KindLabels { kind: view.cluster.kind() };
     metrics.store_connected.get_or_create(&kind).set(i64::from(view.is_connected(is_answering)));
@@ -64,7 +64,7 @@ pub(super) fn collect(
 fn collect_peers(view: &View<'_>, metrics: &Metrics) {
     let engine = view.prober.engine();
     metrics.peers.clear();
-    for peer in view.state.world().peers() {
+    for peer in view.state.world().peers.iter() {
         let mut targets = engine.report(&peer.id);
         let path = targets.next().map_or_else(|| "none".into(), |target| target.path.to_string());
         metrics.peers.get_or_create(&PeerLabels { state: state(engine.health(&peer.id)), path }).inc();
@@ -83,11 +83,11 @@ fn collect_blocks(view: &View<'_>, metrics: &Metrics) {
     metrics.addresses_used.clear();
     metrics.addresses_capacity.clear();
     let world = view.state.world();
-    for network in world.networks() {
-        for block in world.blocks_of(&network.name, &world.this()) {
+    for network in world.networks.iter() {
+        for block in world.ipam.blocks_of(&network.name, &world.local.id()) {
             let labels = BlockLabels { network: network.name.to_string(), family: word(block.family()) };
             metrics.blocks.get_or_create(&labels).inc();
-            let used = world.used(&network.name, &block).unwrap_or(0);
+            let used = world.ipam.used(&network.name, &block).unwrap_or(0);
             metrics.addresses_used.get_or_create(&labels).inc_by(count(used));
             let capacity = tartan_decide::capacity(&block) as f64;
             metrics.addresses_capacity.get_or_create(&labels).inc_by(capacity);
@@ -98,7 +98,7 @@ fn collect_blocks(view: &View<'_>, metrics: &Metrics) {
 fn collect_pools(view: &View<'_>, metrics: &Metrics) {
     metrics.pool_blocks_free.clear();
     metrics.pool_blocks_capacity.clear();
-    for PoolBlocks { network, pool, blocks, free } in view.state.world().pool_blocks() {
+    for PoolBlocks { network, pool, blocks, free } in query::pool_blocks(view.state.world()) {
         let family = word(pool.family());
         let labels = PoolLabels { network: network.to_string(), family, pool: pool.to_string() };
         metrics.pool_blocks_free.get_or_create(&labels).set(free as f64);

@@ -23,6 +23,7 @@ use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::mesh::PasswordTest;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, Left};
+use tartan_decide::query;
 use tartan_model::{NodeName, Runtime};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
@@ -271,9 +272,13 @@ impl SocketApi {
         let networks: Vec<Network> = objects.iter().filter_map(resolve).collect::<Result<_, _>>()?;
         let pools: Vec<IpPool> = objects.iter().filter_map(ip_pool).collect();
         if !networks.is_empty() || !pools.is_empty() {
-            self.answer(Needs::NOTHING, move |view| match view.state.world().conflicts(&networks, &pools) {
-                Some((network, conflict)) => Err(invalid(format!("ClusterNetwork {network}: {conflict}"))),
-                None => Ok(()),
+            self.answer(Needs::NOTHING, move |view| {
+                match query::conflicts(view.state.world(), &networks, &pools) {
+                    Some((network, conflict)) => {
+                        Err(invalid(format!("ClusterNetwork {network}: {conflict}")))
+                    }
+                    None => Ok(()),
+                }
             })?;
         }
         let apply = |object: &mut Object| {

@@ -59,7 +59,7 @@ impl ClusterSync {
     pub(crate) fn begin_leave(&mut self, request: LeaveRequest, state: &NodeState, now: Instant) -> bool {
         let LeaveRequest { leave, reply } = request;
         let mut pods: Vec<PodName> =
-            state.world().endpoints().map(|attached| attached.endpoint.pod.clone()).collect();
+            state.world().workloads.endpoints().map(|attached| attached.endpoint.pod.clone()).collect();
         pods.sort();
         pods.dedup();
         if let Some(refusal) = self.refuse_leave(&leave, &pods) {
@@ -102,7 +102,7 @@ impl ClusterSync {
     ) -> bool {
         let Some(leave) = &mut self.leave else { return false };
         match &leave.stage {
-            Stage::Detaching if has_withdrawn && state.world().endpoints().next().is_none() => {
+            Stage::Detaching if has_withdrawn && state.world().workloads.endpoints().next().is_none() => {
                 let decision = LeaveDecision::default();
                 (leave.stage, leave.until) = (Stage::Asked(decision.clone()), now + CLUSTER_PATIENCE);
                 self.backend.send(ClusterCommand::Leave(decision));
@@ -163,7 +163,13 @@ impl ClusterSync {
         }
         // It has no earlier blocks to go back to.
         state.apply(Update::Left);
-        reply.send(Ok(Left { node: state.world().name().to_string(), blocks, pods, store: error, stays }));
+        reply.send(Ok(Left {
+            node: state.world().local.name().to_string(),
+            blocks,
+            pods,
+            store: error,
+            stays,
+        }));
         self.exit = Some(Exit::Left);
     }
 

@@ -117,7 +117,7 @@ impl ClusterSync {
             ClusterEvent::Notes(notes) => self.notes = notes,
             ClusterEvent::LoanAsked(number, loan) => {
                 state.apply(Update::Lend(loan.clone()));
-                let is_lent = state.world().is_lent(&loan);
+                let is_lent = state.world().ipam.is_lent(&loan);
                 self.backend.send(ClusterCommand::Lend(number, is_lent));
             }
             ClusterEvent::LoanRefused(loan) => {
@@ -131,7 +131,7 @@ impl ClusterSync {
 
     /// Notes what the cluster has of what this node publishes.
     fn observe(&mut self, update: &Update, state: &NodeState) {
-        let this = state.world().this();
+        let this = state.world().local.id();
         match update {
             Update::Node(id, node) if *id == this => self.node.observe(node.clone()),
             Update::Endpoint(id, key, endpoint) if *id == this => {
@@ -159,7 +159,7 @@ impl ClusterSync {
         }
         // Before the initial sync the store may have records of interfaces whose network is not known yet.
         if let Scope::Endpoint(key) = scope
-            && state.world().in_sync()
+            && state.world().local.in_sync()
         {
             self.endpoints.entry(key.clone()).or_default().set_desired(decision.record.take());
         }

@@ -120,7 +120,7 @@ impl Podman {
 
 /// What is known of a container whose labels are not; None if they are, or it is gone.
 fn awaited(view: &View<'_>, key: &AttachmentKey) -> Option<Description> {
-    let endpoint = &view.state.world().endpoint(key)?.endpoint;
+    let endpoint = &view.state.world().workloads.endpoint(key)?.endpoint;
     let container = endpoint.container.as_ref().filter(|container| container.awaits_labels)?;
     let (pod, names) = (endpoint.pod.clone(), container.names.clone());
     Some(Description { pod, labels: BTreeMap::new(), names })

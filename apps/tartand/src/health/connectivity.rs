@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::CheckRow;
-use tartan_decide::{Scope, World};
+use tartan_decide::{Scope, World, query};
 use tartan_kernel::EchoSockets;
 use tartan_model::NodeName;
 use tartan_probe::{CheckResult, ConnectivityCheck, EchoKind, Moment, ProbeTarget, Reply, decode};
@@ -19,15 +19,17 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The paths to these peers, or to all.
 pub(crate) fn targets(world: &World, peers: &[NodeName]) -> Result<Vec<(NodeName, ProbeTarget)>, Failure> {
-    let is_known = |name: &&NodeName| world.peers().any(|peer| peer.name == **name);
+    let is_known = |name: &&NodeName| world.peers.iter().any(|peer| peer.name == **name);
     if let Some(unknown) = peers.iter().find(|name| !is_known(name)) {
         let message = format!("there is no other node {unknown}; see those there are: tartan nodes");
         return Err(failure(FailureCode::NotFound, message));
     }
     let mut targets = Vec::new();
-    for peer in world.peers().filter(|peer| peers.is_empty() || peers.contains(&peer.name)) {
+    for peer in world.peers.iter().filter(|peer| peers.is_empty() || peers.contains(&peer.name)) {
         let decision = world.decide(&Scope::Peer(peer.id));
-        targets.extend(world.probe_targets(peer, &decision).into_iter().map(|it| (peer.name.clone(), it)));
+        targets.extend(
+            query::probe_targets(world, peer, &decision).into_iter().map(|it| (peer.name.clone(), it)),
+        );
     }
     Ok(targets)
 }

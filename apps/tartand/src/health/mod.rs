@@ -11,7 +11,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
-use tartan_decide::{Decision, PathState, Scope, Update, World};
+use tartan_decide::{Decision, PathState, Scope, Update, World, query};
 use tartan_kernel::EchoSockets;
 use tartan_model::{Mac, Mtu, NodeId};
 use tartan_probe::{
@@ -118,7 +118,7 @@ impl Prober {
 
     /// Goes on with what an earlier agent knew of paths. Without probes nothing would tell that one works again.
     pub(crate) fn restore(&mut self, state: &mut NodeState) {
-        let faults: Vec<_> = state.world().path_faults().collect();
+        let faults: Vec<_> = state.world().peers.path_faults().collect();
         for (peer, path, fault) in faults {
             if self.sockets.is_some() {
                 self.engine.remember(peer, path, fault);
@@ -132,10 +132,11 @@ impl Prober {
     pub(crate) fn set_targets(&mut self, scope: &Scope, decision: &Decision, world: &World, now: Instant) {
         let Scope::Peer(id) = scope else { return };
         if let Some((before, path)) = self.paths.note(id, decision, now) {
-            let fault = world.node(id).and_then(|peer| world.path_state(peer, before).fault);
-            self.path_log.note_path(world.name_of(id), (before, path), fault, now);
+            let fault = world.peers.get(id).and_then(|peer| world.peers.path_state(peer, before).fault);
+            self.path_log.note_path(world.peers.name_of(id), (before, path), fault, now);
         }
-        let targets = world.node(id).map(|peer| world.probe_targets(peer, decision)).unwrap_or_default();
+        let targets =
+            world.peers.get(id).map(|peer| query::probe_targets(world, peer, decision)).unwrap_or_default();
         self.engine.set(*id, targets, self.moment(now));
     }
 
@@ -151,12 +152,12 @@ impl Prober {
 
     /// Sets all targets again if the size of packets changed, which is no part of a peer's decision.
     pub(crate) fn update_sizes(&mut self, world: &World, now: Instant) {
-        let sizes = world.sizes();
+        let sizes = query::packet_sizes(world);
         if sizes == self.sizes {
             return;
         }
         self.sizes = sizes;
-        for scope in world.peers().map(|peer| Scope::Peer(peer.id)) {
+        for scope in world.peers.iter().map(|peer| Scope::Peer(peer.id)) {
             self.set_targets(&scope, &world.decide(&scope), world, now);
         }
     }
@@ -192,14 +193,14 @@ impl Prober {
         if !self.engine.is_round_due(now) {
             return;
         }
-        let devices = world.tunnel_devices();
+        let devices = query::tunnel_devices(world);
         let sent = kernel.kernel().sent_packets(&devices);
         if !self.engine.moved(sent, now) {
             return;
         }
-        let nodes = world.peers().map(|peer| (Mac::of_node(&peer.id), peer.id));
+        let nodes = world.peers.iter().map(|peer| (Mac::of_node(&peer.id), peer.id));
         // In a segment over all nodes frames go to the pods themselves.
-        let stations = world.stations().filter(|station| station.node != world.this());
+        let stations = query::stations(world).filter(|station| station.node != world.local.id());
         let stations = stations.map(|station| (station.mac, station.node));
         let peers: HashMap<Mac, NodeId> = nodes.chain(stations).collect();
         for device in devices {
@@ -214,7 +215,7 @@ impl Prober {
 
     fn log(&mut self, change: &Change, world: &World, moment: Moment, now: Instant) {
         let Change { peer, before, now: target } = change;
-        let name = world.name_of(peer);
+        let name = world.peers.name_of(peer);
         match target.health {
             Health::Works if *before == Health::Unknown => {
                 debug!("peer {name}: {} answers", words::family_word(target.family));

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tartan_decide::{Choice, Decision, worst};
+use tartan_decide::query::worst;
+use tartan_decide::{Choice, Decision};
 use tartan_model::{NodeId, Path};
 
 /// The path and address by which each peer is reached, if it is, and since when that is so.

@@ -22,7 +22,7 @@ pub(super) struct Unreachable {
 impl Unreachable {
     /// Has the others know it, unless they have just been told something.
     pub(super) fn tell(&mut self, state: &mut NodeState, now: Instant) {
-        let peers = state.world().unreachable_peers();
+        let peers = state.world().peers.unreachable();
         self.is_old = peers != self.told;
         if self.is_old && self.next.is_none_or(|at| now >= at) {
             state.apply(Update::Unreachable(peers.clone()));

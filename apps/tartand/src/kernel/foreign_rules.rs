@@ -33,7 +33,7 @@ impl ForeignRules {
     pub(super) fn read(&mut self, kernel: &mut impl NodeKernel, world: &World, now: Instant) {
         self.read_at = Some(now);
         let ranges: Vec<Cidr> =
-            world.networks().flat_map(|network| &network.pools).map(|pool| pool.cidr()).collect();
+            world.networks.iter().flat_map(|network| &network.pools).map(|pool| pool.cidr()).collect();
         let found = kernel.foreign_chains().map(|chains| obstacles(chains, &ranges));
         self.blocking = match found {
             Ok(found) => found.iter().map(ToString::to_string).collect(),

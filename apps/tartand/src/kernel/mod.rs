@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tartan_api::verb::Guards;
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, KernelState, Key, LinkKind, Neighbor, NetnsRole, Row, Rows, Step};
-use tartan_decide::{Choice, Decision, PeerChoice, Scope, World, lower};
+use tartan_decide::{Choice, Decision, PeerChoice, Scope, World, lower, query};
 use tartan_kernel::{Denied, KernelError};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NodeId};
 use tartan_reconcile::{Counters, OutOfSync, Reconciler, Sweep};
@@ -249,11 +249,13 @@ impl<K: NodeKernel> KernelSync<K> {
                 _ => false,
             };
             let rows = &self.view.rows;
-            state.world().own_node().is_some()
+            state.world().local.node().is_some()
                 && !rows.is_stale()
                 && !rows.observed().rows.iter().any(is_tunnel)
         };
-        if self.is_cleared || (state.world().in_sync() && (state.world().uplink().is_some() || is_alone())) {
+        if self.is_cleared
+            || (state.world().local.in_sync() && (state.world().local.uplink().is_some() || is_alone()))
+        {
             self.view.rows.allow_removal();
             self.view.find_left_datapath(now);
         }
@@ -294,7 +296,7 @@ impl<K: NodeKernel> KernelSync<K> {
     fn settle_datapath(&mut self, world: &World, now: Instant) {
         let is_due = self.view.datapath.deadline().is_some_and(|at| now >= at);
         if std::mem::take(&mut self.is_datapath_stale) || is_due {
-            let wanted = world.datapath().filter(|_| !self.is_cleared);
+            let wanted = query::datapath(world).filter(|_| !self.is_cleared);
             self.view.datapath.settle(wanted, now);
         }
     }

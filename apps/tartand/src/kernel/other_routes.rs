@@ -36,7 +36,7 @@ pub(super) fn find(
 ) -> OtherRoutes {
     let mut peers = BTreeSet::new();
     let mut found: BTreeMap<Option<RouteMatch>, (NodeName, Cidr, usize)> = BTreeMap::new();
-    for peer in world.peers().take(MAX_PEERS) {
+    for peer in world.peers.iter().take(MAX_PEERS) {
         let scope = Scope::Peer(peer.id);
         let Some(choice) = world.decide(&scope).choice.filter(|_| is_in_sync(&scope)) else { continue };
         for route in first_routes(&lower(&choice, None)) {
@@ -103,7 +103,7 @@ fn describe(
             "{whose} {how}: a rule of another program with priority 0 leads to table {table}; give it a higher number"
         );
     };
-    let mut pools = world.networks().flat_map(|network| network.ranges());
+    let mut pools = world.networks.iter().flat_map(|network| network.ranges());
     let pods = pools.find(|pool| pool.contains(block.first())).unwrap_or(block);
     let rule = rule.map_or_else(|| "a rule".into(), |priority| format!("rule {priority}"));
     format!(

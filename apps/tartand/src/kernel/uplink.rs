@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tartan_decide::Update;
+use tartan_decide::{Update, query};
 use tartan_model::{Uplink, UplinkChoice};
 
 use crate::kernel::{KernelSync, NodeKernel};
@@ -27,7 +27,7 @@ const NO_ROUTER_LINKS: &str = "cannot find the links of BGP routers";
 impl<K: NodeKernel> KernelSync<K> {
     /// Looks which link it is now.
     pub(crate) fn find_uplink(&mut self, state: &mut NodeState, now: Instant) {
-        let current = state.world().uplink();
+        let current = state.world().local.uplink();
         match self.kernel.uplink(&self.uplink.interface, self.uplink.address, current) {
             Ok(uplink) => {
                 self.failures.remove(NO_UPLINK);
@@ -46,7 +46,7 @@ impl<K: NodeKernel> KernelSync<K> {
 
     /// Looks which other links have routers that the nodes speak BGP with.
     pub(crate) fn find_router_links(&mut self, state: &mut NodeState, now: Instant) {
-        let routers = state.world().routers_off_uplink();
+        let routers = query::routers_off_uplink(state.world());
         let links = if routers.is_empty() { Ok(Vec::new()) } else { self.kernel.router_links(&routers) };
         match links {
             Ok(links) => {

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use tartan_api::cni::{Add, Added};
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_decide::{AddressRequest, Attach, Choice, EndpointChoice, Phase, Refused, Scope, Update, added};
+use tartan_decide::query::added;
+use tartan_decide::{AddressRequest, Attach, Choice, EndpointChoice, Phase, Refused, Scope, Update, query};
 use tartan_fault::{Point, reach};
 use tartan_model::{AttachmentKey, Mac, NameError, NetnsPlace, Runtime};
 use tracing::info;
@@ -173,7 +174,7 @@ impl Pods {
             queued.has_detached = true;
             return Err(NotBegun::AfterNextRound);
         }
-        if let Err(refused) = state.world().admits_pod(&queued.address_request()) {
+        if let Err(refused) = query::admits_pod(state.world(), &queued.address_request()) {
             queued.lacks_address |= matches!(refused, Refused::NoAddress { .. } | Refused::NotLent { .. });
             return Err(refuse(add, &refused, state));
         }
@@ -236,7 +237,8 @@ impl Pods {
             return false;
         }
         // While another request adds it, this one is refused.
-        let attached = state.world().endpoint(&add.key).filter(|attached| attached.phase != Phase::Adding);
+        let attached =
+            state.world().workloads.endpoint(&add.key).filter(|attached| attached.phase != Phase::Adding);
         let Some(attached) = attached else { return false };
         let old = &attached.endpoint;
         let is_same = kernel.view().has_link(&old.link)
@@ -366,13 +368,13 @@ fn refuse(add: &Add, refused: &Refused, state: &NodeState) -> NotBegun {
 /// deleting that while no agent answers, and starts the container again.
 fn is_port_in_use(add: &Add, refused: &Refused, state: &NodeState) -> bool {
     let Refused::HostPortTaken { pod, .. } = refused else { return false };
-    let mut holders = state.world().endpoints().filter(|attached| attached.endpoint.pod == *pod);
+    let mut holders = state.world().workloads.endpoints().filter(|attached| attached.endpoint.pod == *pod);
     let is_others = add.container.is_some() && *pod != add.pod;
     is_others && holders.all(|attached| attached.phase != Phase::Leaving)
 }
 
 pub(super) fn code_of(refused: &Refused, state: &NodeState) -> FailureCode {
-    let is_temporary = refused.is_temporary() || !state.world().in_sync();
+    let is_temporary = refused.is_temporary() || !state.world().local.in_sync();
     if is_temporary { FailureCode::TryAgain } else { FailureCode::Invalid }
 }
 
@@ -386,7 +388,7 @@ pub(super) fn is_retryable(refused: &Refused, state: &NodeState) -> bool {
         | Refused::NotLent { .. }
         | Refused::Lent(_) => true,
         Refused::NoAddress { reason, .. } => reason.is_none(),
-        _ => !state.world().in_sync(),
+        _ => !state.world().local.in_sync(),
     }
 }
 

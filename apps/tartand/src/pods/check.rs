@@ -4,7 +4,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use tartan_api::cni::Check;
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_decide::{Choice, EndpointChoice, Scope, Sides, differences};
+use tartan_decide::query::differences;
+use tartan_decide::{Choice, EndpointChoice, Scope, Sides};
 use tartan_kernel::KernelError;
 use tartan_reconcile::Dataplane;
 

@@ -15,7 +15,7 @@ pub(super) fn tell(state: &NodeState, kernel: &mut KernelSync<impl NodeKernel>) 
     if kernel.view().observed().rows.policy(PolicyKey::Judge).is_some() {
         return;
     }
-    let pods = state.world().endpoints().map(|attached| &attached.endpoint);
+    let pods = state.world().workloads.endpoints().map(|attached| &attached.endpoint);
     let mut connections: Vec<_> = pods
         .filter_map(|pod| {
             let netns = open_place(pod, kernel.kernel_ref()).ok()?;

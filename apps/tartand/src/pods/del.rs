@@ -58,7 +58,8 @@ impl Pods {
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
     ) -> Result<(), Failure> {
-        let leaving = state.world().endpoint(key).filter(|attached| attached.phase == Phase::Leaving);
+        let leaving =
+            state.world().workloads.endpoint(key).filter(|attached| attached.phase == Phase::Leaving);
         let Some(attached) = leaving else { return Ok(()) };
         reach(Point::DelShut);
         let endpoint = attached.endpoint.clone();

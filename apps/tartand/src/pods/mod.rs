@@ -117,7 +117,7 @@ impl Pods {
             // None of them is being added: an ADD of the same tick has not begun.
             PodRequest::Gc { list, valid, reply } => {
                 reach(Point::DelTaken);
-                self.detach(state.world().stale(&list, &valid), Some(reply), state, kernel);
+                self.detach(state.world().workloads.stale(&list, &valid), Some(reply), state, kernel);
             }
             PodRequest::Reserve { wanted, reply } => self.runtimes.reserve(wanted, reply, now),
             PodRequest::Describe { key, about } => {
@@ -136,7 +136,8 @@ impl Pods {
         for queued in std::mem::take(&mut self.queued) {
             queued.refuse(failure(FailureCode::Stopping, "this node leaves the cluster"));
         }
-        let keys = state.world().endpoints().map(|attached| attached.endpoint.key.clone()).collect();
+        let keys =
+            state.world().workloads.endpoints().map(|attached| attached.endpoint.key.clone()).collect();
         self.detach(keys, None, state, kernel);
     }
 
@@ -150,7 +151,7 @@ impl Pods {
         self.report_lost(state, kernel);
         if kernel.take_swept() {
             self.recently_detached_netns.clear();
-            self.leftovers_swept |= state.world().in_sync();
+            self.leftovers_swept |= state.world().local.in_sync();
         }
         self.unattended.extend(state.retry_journal(now));
         let mut moved = self.advance_dels(state, kernel);
@@ -169,12 +170,12 @@ impl Pods {
     /// Names pods that run although this node has no records of them, once: their interfaces are about to be removed, as only the
     /// records tell which container has which. A pod that was deleted has its interface shut first.
     fn report_lost(&mut self, state: &mut NodeState, kernel: &KernelSync<impl NodeKernel>) {
-        if self.has_sought_lost || !state.world().in_sync() || kernel.view().is_stale() {
+        if self.has_sought_lost || !state.world().local.in_sync() || kernel.view().is_stale() {
             return;
         }
         self.has_sought_lost = true;
         let known: BTreeSet<&IfName> =
-            state.world().endpoints().map(|attached| &attached.endpoint.link).collect();
+            state.world().workloads.endpoints().map(|attached| &attached.endpoint.link).collect();
         let lost = kernel.view().observed().rows.iter().filter_map(|row| match row {
             Row::Link(link) if link.up && !known.contains(&link.name) => {
                 link.alias.strip_prefix("tartan pod ")?.parse().ok()

@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_decide::{RefusedCall, Touched, Update};
+use tartan_decide::{RefusedCall, Touched, Update, query};
 use tartan_model::{AttachmentKey, Endpoint};
 
 use crate::authorizer::Authorizer;
@@ -96,12 +96,12 @@ impl Pods {
         now: Instant,
     ) {
         // Before, the labels of pods may not be known yet.
-        if !state.world().in_sync() {
+        if !state.world().local.in_sync() {
             return;
         }
         let proxies = &mut self.proxies;
         let looks = proxies.look_at.take_if(|at| now >= *at).is_some();
-        let pods: Wanted<'_> = state.world().proxied().map(|pod| (&pod.key, pod)).collect();
+        let pods: Wanted<'_> = query::proxied(state.world()).map(|pod| (&pod.key, pod)).collect();
         let closed = proxies.close_others(&pods, looks);
         let unserved = proxies.unserved(&pods, looks);
         for key in closed {
@@ -148,7 +148,7 @@ impl Pods {
 
     /// Whether it matters that proxies are silent: rules ask about requests.
     pub(crate) fn has_silent_proxies(&self, state: &NodeState, now: Instant) -> bool {
-        !self.silent_proxies(now).is_empty() && state.world().asks_about_calls()
+        !self.silent_proxies(now).is_empty() && query::asks_about_calls(state.world())
     }
 
     /// The pods whose proxies should have asked about something by now, and have not.

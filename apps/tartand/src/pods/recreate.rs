@@ -79,7 +79,7 @@ impl Pods {
         for key in recreated {
             kernel.release(&key);
             let scope = Scope::Endpoint(key.clone());
-            if let Some(attached) = state.world().endpoint(&key)
+            if let Some(attached) = state.world().workloads.endpoint(&key)
                 && let Some(reason) = kernel.view().incomplete(&scope, &attached.endpoint)
             {
                 self.record_failure(key, reason.into(), state);
@@ -175,7 +175,7 @@ pub(super) fn wanted_choice(key: &AttachmentKey, state: &NodeState) -> Option<En
 
 /// Whether an interface is of a runtime that asks without CNI.
 pub(super) fn is_container(key: &AttachmentKey, state: &NodeState) -> bool {
-    state.world().endpoint(key).is_some_and(|attached| attached.endpoint.container.is_some())
+    state.world().workloads.endpoint(key).is_some_and(|attached| attached.endpoint.container.is_some())
 }
 
 /// How the host end is, if the pod's end has to be changed before it. The MAC address of a bridge changes with the node's
@@ -195,7 +195,11 @@ fn pod_side_outdated(
 
 /// Whether an interface's host end is not there, whatever else may have its name.
 fn is_lost(key: &AttachmentKey, state: &NodeState, kernel: &KernelSync<impl NodeKernel>) -> bool {
-    state.world().endpoint(key).is_some_and(|attached| !kernel.view().has_link(&attached.endpoint.link))
+    state
+        .world()
+        .workloads
+        .endpoint(key)
+        .is_some_and(|attached| !kernel.view().has_link(&attached.endpoint.link))
 }
 
 /// Prepares the pod's namespace, so that the next reconciliation makes both ends again. Returns false if the interface is to

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use tartan_api::rpc::Failure;
-use tartan_decide::{EndpointChoice, Refused, Reservation, Update};
+use tartan_decide::{EndpointChoice, Refused, Reservation, Update, query};
 use tartan_model::{AttachmentKey, InterfaceAddress, NetnsPlace};
 
 use crate::kernel::{KernelSync, NodeKernel};
@@ -88,7 +88,7 @@ impl Pods {
     /// The addresses at which this node answers questions for containers' names. There are none while it cannot: podman's containers
     /// would ask nobody else.
     pub(crate) fn name_servers(&self, state: &NodeState) -> Vec<IpAddr> {
-        if self.runtimes.names.is_some() { Vec::new() } else { state.world().name_servers() }
+        if self.runtimes.names.is_some() { Vec::new() } else { query::name_servers(state.world()) }
     }
 
     /// Answers every reservation that can be answered; returns whether there was one.
@@ -125,7 +125,8 @@ impl Pods {
     ) -> bool {
         let mut moved = false;
         for key in std::mem::take(&mut self.runtimes.moved) {
-            let attached = state.world().endpoint(&key).filter(|attached| attached.endpoint.is_outside());
+            let attached =
+                state.world().workloads.endpoint(&key).filter(|attached| attached.endpoint.is_outside());
             if attached.is_none() || !state.is_wanted(&key) {
                 continue;
             }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_api::verb::{BgpPeerRow, ConditionRow};
 use tartan_dataplane::{Row, StepError};
-use tartan_decide::{Condition, Phase, Scope};
+use tartan_decide::{Condition, Phase, Scope, query};
 use tartan_handshake::Failure;
 use tartan_model::{Attachment, Endpoint, IfName, NetworkName, Node, NodeId, Path, PodName};
 use tartan_probe::Health;
@@ -91,13 +91,14 @@ impl View<'_> {
         let reasons = self.reasons(members);
         let reasons = reasons.iter().filter(|report| !report.is_about_store()).map(Report::row);
         NodeHealth {
-            admits_pods: world.networks().any(|network| world.admits(&network.name).is_ok()),
+            admits_pods: world.networks.iter().any(|network| query::admits(world, &network.name).is_ok()),
             reasons: reasons.collect(),
         }
     }
 
     fn incomplete_pods(&self) -> impl Iterator<Item = Report> {
-        let wanted = self.state.world().endpoints().filter(|attached| attached.phase == Phase::Wanted);
+        let wanted =
+            self.state.world().workloads.endpoints().filter(|attached| attached.phase == Phase::Wanted);
         let incomplete =
             wanted.filter(|attached| !self.is_in_sync(&Scope::Endpoint(attached.endpoint.key.clone())));
         incomplete.map(|attached| {
@@ -151,7 +152,7 @@ impl View<'_> {
             let message = format!("{reason}; run the release that wrote it, or apply it again");
             Report::new("ObjectNotUnderstood", message)
         }));
-        if !world.in_sync() {
+        if !world.local.in_sync() {
             // A mesh sends long messages by TCP, and everything else by UDP.
             let advice = match self.cluster.kind() {
                 "gossip" => "; if it stays so, let the mesh's port pass between the nodes by TCP, too",
@@ -159,7 +160,7 @@ impl View<'_> {
             };
             let message = format!("the initial sync with the store is not complete yet{advice}");
             reasons.push(Report::new("NotSynced", message));
-        } else if world.networks().next().is_none() {
+        } else if world.networks.iter().next().is_none() {
             reasons.push(Report::new("NoNetwork", format!("there is no network; {}", self.way_to_network())));
         }
         let of_node =
@@ -248,7 +249,7 @@ impl View<'_> {
                 routers.entry((peer.asn, id)).or_default().push(peer.address);
             }
         }
-        self.state.world().bypassed_filters(routers.values())
+        query::bypassed_filters(self.state.world(), routers.values())
     }
 
     /// Routers outside of the cluster, and nodes, with which no routes are exchanged.
@@ -278,7 +279,7 @@ impl View<'_> {
     pub(super) fn cause_of_silence(&self, node: &NodeId) -> Option<String> {
         // Without an answer to handshakes it may as well be down.
         let is_refused = || self.tunnel.failure_with(node) != Some(Failure::NoAnswer);
-        let no_keys = || self.state.world().missing_keys(node).filter(|_| is_refused());
+        let no_keys = || query::missing_keys(self.state.world(), node).filter(|_| is_refused());
         let route = self.missing_route(node).or_else(|| self.other_route(node));
         route.map(Into::into).or_else(|| no_keys().map(|reason| reason.to_string()))
     }
@@ -297,7 +298,7 @@ impl View<'_> {
         let is_reached = |node: &NodeId| self.routing.reaches(world, node);
         let mut ill = self.prober.engine().ill();
         // These have a condition for all of them.
-        if let Some((nodes, _)) = world.missing_sessions(is_reached) {
+        if let Some((nodes, _)) = query::missing_sessions(world, is_reached) {
             ill.retain(|peer| !nodes.contains(peer));
         }
         let without_path: Vec<NodeId> = self
@@ -322,7 +323,7 @@ impl View<'_> {
         let bgp_peers = self.routing.report_peers(world);
         reports.extend(self.missing_bgp_sessions(&bgp_peers));
         reports.extend(self.bypassed_filters(&bgp_peers).iter().map(Report::of));
-        reports.extend(world.bgp_warnings(is_reached).iter().map(Report::of));
+        reports.extend(query::bgp_warnings(world, is_reached).iter().map(Report::of));
         let of_policy = self.state.conditions().values().flatten().filter(|it| is_about_objects(it));
         reports.extend(of_policy.map(Report::of));
         let passwords = self.routing.password_failures();
@@ -346,7 +347,7 @@ impl View<'_> {
     /// Networks with bridged pods, with or without policy, where packets within the bridge do not pass the hooks of IP.
     fn unfiltered_bridges(&self, policy: bool) -> impl Iterator<Item = Report> {
         let is_filtered = self.kernel.filters_bridged_packets();
-        let networks = self.state.world().networks().filter(move |network| {
+        let networks = self.state.world().networks.iter().filter(move |network| {
             !is_filtered && network.attachment == Attachment::Bridge && network.policy == policy
         });
         let what = if policy { "do not reach each other" } else { "do not reach each other by a Service" };
@@ -362,7 +363,7 @@ impl View<'_> {
     /// Pods that clients reach past a proxy which should ask about them.
     fn silent_proxies(&self) -> impl Iterator<Item = Report> {
         let silent = self.pods.silent_proxies(self.now);
-        let reached = self.state.world().reached_by_calls(&silent, self.kernel.connections());
+        let reached = query::reached_by_calls(self.state.world(), &silent, self.kernel.connections());
         reached.into_iter().map(|(pod, port)| {
             let message = format!(
                 "connections reach pod {pod} on port {port}, but its proxy has not asked about any since this \
@@ -374,7 +375,7 @@ impl View<'_> {
 
     /// Networks in which nobody has decided whether egress policies hold towards a pod's own node.
     fn open_egress_to_node(&self) -> impl Iterator<Item = Report> {
-        let networks = self.state.world().networks();
+        let networks = self.state.world().networks.iter();
         let open = networks.filter(|network| network.policy && network.egress_to_node.is_none());
         open.map(|network| {
             let message = format!(
@@ -409,7 +410,7 @@ impl View<'_> {
         say: impl Fn(&NodeId) -> Option<Report>,
     ) -> Vec<Report> {
         let named = peers.iter().take(MAX_NAMES).filter_map(|peer| Some((peer, say(peer)?)));
-        let name = |peer| self.state.world().name_of(peer);
+        let name = |peer| self.state.world().peers.name_of(peer);
         let named = named.map(|(peer, report)| Report {
             message: format!("peer {}: {}", name(peer), report.message),
             ..report
@@ -442,7 +443,7 @@ impl View<'_> {
 
     /// A default route that is preferred by now leaves by another link than the uplink in use.
     fn passed_over_uplink(&self) -> Option<Report> {
-        let uplink = self.state.world().uplink()?;
+        let uplink = self.state.world().local.uplink()?;
         let preferred = uplink.preferred.as_ref()?;
         let message = format!(
             "the preferred default route leaves by {preferred} now; this node stays with {name} as long as that works, unless \
@@ -455,7 +456,7 @@ impl View<'_> {
     /// Why `tartan denied` does not tell what policies refuse.
     fn denial_log_failure(&self) -> Option<Report> {
         let reason = self.denials.failure()?;
-        let has_policies = self.state.world().networks().any(|network| network.policy);
+        let has_policies = self.state.world().networks.iter().any(|network| network.policy);
         has_policies.then(|| {
             let message = format!(
                 "tartan denied cannot tell what policies refuse: {reason}; end whoever else listens, then ask it again"
@@ -468,7 +469,7 @@ impl View<'_> {
     /// while something is wrong.
     pub(crate) fn needs_members(&self) -> bool {
         let engine = self.prober.engine();
-        let has_barred = self.state.world().peers().any(|peer| self.is_barred(peer));
+        let has_barred = self.state.world().peers.iter().any(|peer| self.is_barred(peer));
         has_barred || (engine.is_alone(self.prober.moment(self.now)) && engine.down().next().is_some())
     }
 
@@ -476,7 +477,7 @@ impl View<'_> {
     /// whose agent does not live nothing is to be expected.
     fn isolation(&self, members: Option<&Members>) -> Option<Report> {
         let is_alive = |peer: &NodeId| members.is_some_and(|members| members.is_alive(peer));
-        let living = || self.state.world().peers().filter(|peer| is_alive(&peer.id));
+        let living = || self.state.world().peers.iter().filter(|peer| is_alive(&peer.id));
         if living().all(|peer| self.is_barred(peer))
             && let Some(first) = living().map(|peer| &peer.name).min()
         {
@@ -488,7 +489,7 @@ impl View<'_> {
         let mut missing = engine.down().filter(|peer| is_alive(peer));
         let first = missing.next().filter(|_| engine.is_alone(self.prober.moment(self.now)))?;
         let count = 1 + missing.count();
-        let name = self.state.world().name_of(first);
+        let name = self.state.world().peers.name_of(first);
         let who = if count == 1 { name } else { format!("{name} and {} more", count - 1) };
         Some(Report { code: "Isolated", message: self.silence(&who, first), count })
     }
@@ -497,7 +498,7 @@ impl View<'_> {
     fn silence(&self, who: &str, node: &NodeId) -> String {
         if let Some(no_route) = self.missing_route(node) {
             let world = self.state.world();
-            let no_session = world.missing_sessions(|node| self.routing.reaches(world, node));
+            let no_session = query::missing_sessions(world, |node| self.routing.reaches(world, node));
             let no_session = no_session.filter(|(nodes, _)| nodes.contains(node));
             let reason = no_session.map_or_else(|| no_route.into(), |(_, condition)| condition.to_string());
             return format!("no other node answers ({who}): {reason}");

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_decide::{Phase, Refused};
+use tartan_decide::{Phase, Refused, query};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, HostPort, PodName, Port, Runtime};
 
 use crate::cluster::names;
@@ -43,7 +43,7 @@ impl View<'_> {
 
     /// The ranges that Docker's network `tartan` should have; none as long as they are not known.
     pub(crate) fn docker_subnets(&self) -> Vec<Cidr> {
-        self.state.world().docker_subnets()
+        query::docker_subnets(self.state.world())
     }
 
     /// Whether a Docker network may have this range.
@@ -52,22 +52,23 @@ impl View<'_> {
             Refused::NotInSync => FailureCode::TryAgain,
             _ => FailureCode::Invalid,
         };
-        let found = self.state.world().subnet_network(subnet);
+        let found = query::subnet_network(self.state.world(), subnet);
         found.map(|_| ()).map_err(|refused| failure(code(&refused), refused.to_string()))
     }
 
     /// The first port of the node, from this one to the last, that leads to no pod.
     pub(crate) fn free_host_port(&self, first: &HostPort, last: Port) -> Option<HostPort> {
-        self.state.world().free_host_port(first, last)
+        self.state.world().workloads.free_host_port(first, last)
     }
 
     /// The addresses at which a client reaches the containers that have a name, on all nodes.
     pub(crate) fn addresses_named(&self, name: &str, client: Option<IpAddr>) -> Option<Vec<IpAddr>> {
-        self.state.world().addresses_named(name, client)
+        query::addresses_named(self.state.world(), name, client)
     }
 
     fn wanted_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        let wanted = self.state.world().endpoints().filter(|attached| attached.phase == Phase::Wanted);
+        let wanted =
+            self.state.world().workloads.endpoints().filter(|attached| attached.phase == Phase::Wanted);
         wanted.map(|attached| &attached.endpoint)
     }
 
@@ -87,7 +88,7 @@ impl View<'_> {
         let shut = |runtime: Runtime| {
             let is_its = |endpoint: &&Endpoint| {
                 endpoint.container.as_ref().map(|it| it.runtime) == Some(runtime)
-                    && self.state.world().awaits_labels(endpoint)
+                    && query::awaits_labels(self.state.world(), endpoint)
             };
             self.wanted_endpoints().filter(is_its).map(|endpoint| &endpoint.pod).collect::<Vec<_>>()
         };
@@ -110,7 +111,7 @@ impl View<'_> {
     /// Why containers do not find each other by name.
     fn unserved_names(&self) -> Option<Report> {
         let has_containers = self.wanted_endpoints().any(|endpoint| endpoint.container.is_some());
-        let is_old = self.state.world().lacks_name_servers() && has_containers;
+        let is_old = query::lacks_name_servers(self.state.world()) && has_containers;
         let old_kernel = is_old.then_some("this kernel is older than Linux 5.18");
         let reason = old_kernel.or(self.pods.runtimes().names.as_deref())?;
         Some(Report::new("NamesNotServed", format!("containers do not find each other by name: {reason}")))

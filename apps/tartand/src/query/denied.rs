@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::DeniedRow;
 use tartan_dataplane::Reason;
+use tartan_decide::query;
 use tartan_model::IfName;
 
 use crate::query::View;
@@ -17,8 +18,8 @@ impl View<'_> {
         let mut rows = self.denied_by_guards()?;
         let world = self.state.world();
         let time = |after| time_of(self.denials.start() + after);
-        rows.extend(world.report_denials(self.denials.heard(), time));
-        rows.extend(world.report_refused_calls(&self.pods.refused_calls(self.denials.start()), time));
+        rows.extend(query::report_denials(world, self.denials.heard(), time));
+        rows.extend(query::report_refused_calls(world, &self.pods.refused_calls(self.denials.start()), time));
         Ok(rows)
     }
 
@@ -34,7 +35,7 @@ impl View<'_> {
             *bytes = bytes.saturating_add(denied.bytes);
         }
         let row = |((link, reason), (packets, bytes)): ((IfName, Reason), (u64, u64))| DeniedRow {
-            pod: self.state.world().pod_of(&link).cloned(),
+            pod: self.state.world().workloads.pod_of(&link).cloned(),
             link: Some(link),
             reason: reason.to_string(),
             packets,

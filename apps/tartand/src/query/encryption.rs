@@ -1,5 +1,6 @@
 //! Conditions of the sleeve and of encryption.
 
+use tartan_decide::query;
 use tartan_model::{Encryption, NodeId, Path};
 use tartan_probe::Health;
 
@@ -12,8 +13,8 @@ impl View<'_> {
     pub(super) fn sleeve_failures(&self, cuts_off: bool) -> Vec<Report> {
         let (world, status) = (self.state.world(), self.tunnel.status());
         let has_password = status.end.is_some_and(|end| end.key.is_some());
-        let is_cut_off = world.encryption() == Encryption::Required && !has_password;
-        if !world.needs_sleeve() || is_cut_off != cuts_off {
+        let is_cut_off = world.networks.encryption() == Encryption::Required && !has_password;
+        if !world.networks.needs_sleeve() || is_cut_off != cuts_off {
             return Vec::new();
         }
         let not_running = status.failure.as_ref().map(|failure| {
@@ -39,10 +40,11 @@ impl View<'_> {
     pub(super) fn shut_sleeves(&self) -> Vec<Report> {
         let world = self.state.world();
         let answers = |peer: &NodeId| self.prober.engine().health(peer) == Health::Works;
-        let silent = world.path_faults().filter(|(peer, path, _)| *path == Path::Sleeve && answers(peer));
+        let silent =
+            world.peers.path_faults().filter(|(peer, path, _)| *path == Path::Sleeve && answers(peer));
         let silent: Vec<NodeId> = silent.map(|(peer, ..)| peer).collect();
         self.about_peers(&silent, |peer| {
-            let port = world.node(peer)?.sleeve?.port;
+            let port = world.peers.get(peer)?.sleeve?.port;
             let message = format!(
                 "it gets no packets at UDP port {port}, which the sleeve needs; let them pass between the nodes"
             );
@@ -53,7 +55,8 @@ impl View<'_> {
     /// Peers that encrypted packets reach by the sleeve, which carries none while no agent runs.
     pub(super) fn unusable_ipsec(&self) -> Option<Report> {
         let world = self.state.world();
-        let mut peers = world.peers().filter_map(|peer| Some((&peer.name, world.ipsec_failure(peer)?)));
+        let mut peers =
+            world.peers.iter().filter_map(|peer| Some((&peer.name, query::ipsec_failure(world, peer)?)));
         let (name, reason) = peers.next()?;
         let mut message = format!("encrypted packets to peer {name} take the sleeve, not VXLAN: {reason}");
         let more = peers.count();
@@ -66,7 +69,8 @@ impl View<'_> {
     /// Every peer whose traffic is in the clear although encryption is preferred. The first ones come with their reasons.
     pub(super) fn unencrypted_peers(&self) -> Vec<Report> {
         let world = self.state.world();
-        let mut plain = world.peers().filter_map(|peer| Some((&peer.name, world.sent_in_the_clear(peer)?)));
+        let mut plain =
+            world.peers.iter().filter_map(|peer| Some((&peer.name, query::sent_in_the_clear(world, peer)?)));
         let explained = plain.by_ref().take(MAX_NAMES).map(|(name, reason)| {
             Report::new("PeerNotEncrypted", format!("peer {name}: traffic is not encrypted: {reason}"))
         });

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
-use tartan_decide::Ways;
+use tartan_decide::{Ways, query};
 use tartan_model::{Family, NetworkName, NodeId};
 
 use crate::cluster::ServiceTargets;
@@ -19,7 +19,7 @@ const MAX_PODS: usize = 100;
 impl View<'_> {
     /// What becomes of a connection, and why.
     pub(crate) fn explain(&self, asked: &Explain) -> Result<Explanation, Failure> {
-        if !self.state.world().in_sync() {
+        if !self.state.world().local.in_sync() {
             return Err(failure(
                 FailureCode::TryAgain,
                 "the initial sync with the store is not complete yet",
@@ -27,7 +27,7 @@ impl View<'_> {
         }
         let world = self.state.world();
         let assigned = |party: &Party| match party {
-            Party::Address(address) => Party::Address(world.assigned_address(*address)),
+            Party::Address(address) => Party::Address(world.policy.assigned_address(*address)),
             other => other.clone(),
         };
         let asked = Explain {
@@ -35,10 +35,10 @@ impl View<'_> {
             destination: assigned(&asked.destination),
             ..asked.clone()
         };
-        let explained = world.explain(&asked, self);
+        let explained = query::explain(world, &asked, self);
         let mut told =
             explained.map_err(|unexplained| failure(FailureCode::Invalid, unexplained.to_string()))?;
-        if matches!(asked.destination, Party::Address(address) if world.is_group_address(address)) {
+        if matches!(asked.destination, Party::Address(address) if query::is_group_address(world, address)) {
             told.hint = Some("this does not say which pods receive it: each is evaluated as if it were addressed; ask about them".into());
         }
         Ok(told)
@@ -77,9 +77,9 @@ impl View<'_> {
     /// Whether an address is one for pods, or a node's.
     pub(crate) fn knows_address(&self, address: IpAddr) -> bool {
         let world = self.state.world();
-        let mut pools = world.networks().flat_map(|network| network.ranges());
+        let mut pools = world.networks.iter().flat_map(|network| network.ranges());
         pools.any(|pool| pool.contains(address))
-            || world.nodes().any(|node| node.all_addresses().any(|other| other == address))
+            || world.peers.all().any(|node| node.all_addresses().any(|other| other == address))
     }
 }
 
@@ -96,7 +96,7 @@ impl Ways for View<'_> {
     fn missing_router(&self) -> Option<IpAddr> {
         let world = self.state.world();
         let mut nodes = BTreeSet::new();
-        world.peers().for_each(|node| nodes.extend(node.all_addresses()));
+        world.peers.iter().for_each(|node| nodes.extend(node.all_addresses()));
         let mut peers = self.routing.report_peers(world).into_iter();
         let missing = peers.find(|peer| peer.state != "Established" && !nodes.contains(&peer.address));
         missing.map(|peer| peer.address)

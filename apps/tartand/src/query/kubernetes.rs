@@ -1,5 +1,6 @@
 //! What people should know of a node in Kubernetes, and what to do where other clusters have other commands.
 
+use tartan_decide::query;
 use tartan_model::PodName;
 
 use crate::cluster::names;
@@ -30,7 +31,7 @@ impl View<'_> {
     /// Pools in which kube-proxy may not expect pods. It then takes them for clients outside of the cluster (`--cluster-cidr`), and
     /// gives their packets to Services the node's address.
     pub(super) fn pools_beside_pod_cidrs(&self) -> impl Iterator<Item = Report> {
-        let pairs = self.state.world().pools_beside_pod_cidrs().into_iter();
+        let pairs = query::pools_beside_pod_cidrs(self.state.world()).into_iter();
         pairs.map(|(given, pool)| {
             let message = format!(
                 "pods get addresses of {pool}, but the cluster gives this node's pods {given} (podCIDRs): kube-proxy may hide \
@@ -43,7 +44,7 @@ impl View<'_> {
 
     /// Pods that run without an interface. Only their runtime could have another one made, and does not know that it is gone.
     pub(super) fn pods_without_interface(&self) -> Option<Report> {
-        let pods: Vec<&PodName> = self.state.world().pods_without_interface().collect();
+        let pods: Vec<&PodName> = query::pods_without_interface(self.state.world()).collect();
         let message = format!(
             "pods run without Tartan's network, since it was removed under them or they are older than it: {}; replace them: \
              kubectl delete pod --namespace NAMESPACE POD",

@@ -14,7 +14,7 @@ use std::time::Instant;
 use tartan_api::mesh::{PasswordTest, PasswordTestFailure, PasswordTestRow};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{BgpPeerRow, EndpointRow, IpamRow, LeftBlock, MacRow, NodeRow, PeerRow, RouteRow};
-use tartan_decide::{Probed, Refused, Scope, Station};
+use tartan_decide::{Probed, Refused, Scope, Station, query};
 use tartan_model::{Endpoint, NetworkName, NodeId, NodeName, Path};
 use tartan_objects::object::ObjectKey;
 
@@ -64,7 +64,7 @@ impl Query {
 impl View<'_> {
     /// `tartan nodes`.
     pub(crate) fn nodes(&self, members: Option<&Members>) -> Vec<NodeRow> {
-        self.state.world().report_nodes(|id| members.is_some_and(|members| members.is_alive(id)))
+        query::report_nodes(self.state.world(), |id| members.is_some_and(|members| members.is_alive(id)))
     }
 
     /// `tartan peers`.
@@ -76,10 +76,11 @@ impl View<'_> {
             Probed { reason, ..probed }
         };
         let world = self.state.world();
-        let rows = world.report_peers(|id| self.prober.path_since(id).map(time_of), probed).into_iter();
+        let rows =
+            query::report_peers(world, |id| self.prober.path_since(id).map(time_of), probed).into_iter();
         let relay_of = |name: &NodeName| {
-            let relay = self.tunnel.relay_of(&world.peers().find(|peer| peer.name == *name)?.id)?;
-            world.node(&relay).map(|relay| relay.name.clone())
+            let relay = self.tunnel.relay_of(&world.peers.iter().find(|peer| peer.name == *name)?.id)?;
+            world.peers.get(&relay).map(|relay| relay.name.clone())
         };
         rows.map(|row| match row.path {
             Some(Path::Relay) => PeerRow { via: relay_of(&row.node), ..row },
@@ -93,11 +94,11 @@ impl View<'_> {
         let world = self.state.world();
         let row = |station: Station<'_>| MacRow {
             mac: station.mac,
-            node: world.name_of(&station.node),
+            node: world.peers.name_of(&station.node),
             pod: station.pod.cloned(),
             since: (station.since_ms > 0).then(|| time_of_millis(station.since_ms)),
         };
-        let mut rows: Vec<MacRow> = world.stations().map(row).collect();
+        let mut rows: Vec<MacRow> = query::stations(world).map(row).collect();
         rows.sort_by(|one, other| (&one.node, &one.pod).cmp(&(&other.node, &other.pod)));
         rows
     }
@@ -105,23 +106,23 @@ impl View<'_> {
     /// `tartan endpoints`.
     pub(crate) fn endpoints(&self) -> Result<Vec<EndpointRow>, Failure> {
         let denied = self.denied_by_guards()?;
-        Ok(self.state.world().report_endpoints(&denied, |endpoint| self.is_ready(endpoint)))
+        Ok(query::report_endpoints(self.state.world(), &denied, |endpoint| self.is_ready(endpoint)))
     }
 
     fn is_ready(&self, endpoint: &Endpoint) -> bool {
         let is_up = self.kernel.observed().rows.link(&endpoint.link).is_some_and(|link| link.up);
-        let is_open = is_up && !self.state.world().awaits_labels(endpoint);
+        let is_open = is_up && !query::awaits_labels(self.state.world(), endpoint);
         is_open && self.is_in_sync(&Scope::Endpoint(endpoint.key.clone()))
     }
 
     /// `tartan ipam`.
     pub(crate) fn ipam(&self) -> Vec<IpamRow> {
-        self.state.world().report_ipam()
+        query::report_ipam(self.state.world())
     }
 
     /// `tartan routes`.
     pub(crate) fn routes(&self) -> Vec<RouteRow> {
-        let mut rows = self.state.world().report_routes(|row| self.kernel.has(row));
+        let mut rows = query::report_routes(self.state.world(), |row| self.kernel.has(row));
         rows.extend(self.routing.report(self.kernel));
         rows.sort_by_key(|row| row.dst);
         rows
@@ -146,27 +147,27 @@ impl View<'_> {
                 failure: failure.map(|(code, message)| PasswordTestFailure { code: code.into(), message }),
             }
         };
-        let peers = self.state.world().peers().map(row).collect();
+        let peers = self.state.world().peers.iter().map(row).collect();
         PasswordTest { file: found.file.clone(), peers }
     }
 
     /// Whether an ADD to a network could be served now.
     pub(crate) fn admits(&self, network: &NetworkName) -> Result<(), Failure> {
-        let refused = match self.state.world().admits(network) {
+        let refused = match query::admits(self.state.world(), network) {
             Ok(()) => return Ok(()),
             Err(refused) => refused,
         };
         // The pods of a network that is not served are shut.
         let is_unserved = matches!(refused, Refused::NoNetwork(_) | Refused::NotServed { .. });
-        let mut pods = self.state.world().endpoints().map(|attached| &attached.endpoint.network);
-        let is_shut = self.state.world().in_sync() && is_unserved && pods.any(|other| other == network);
+        let mut pods = self.state.world().workloads.endpoints().map(|attached| &attached.endpoint.network);
+        let is_shut = self.state.world().local.in_sync() && is_unserved && pods.any(|other| other == network);
         let code = if is_shut { FailureCode::Limited } else { FailureCode::TryAgain };
         Err(failure(code, refused.to_string()))
     }
 
     /// Whether an object that the cluster has lost is still known.
     pub(crate) fn remembers(&self, object: &ObjectKey) -> bool {
-        self.cluster.remembered().is_some() && self.state.world().has_object(object)
+        self.cluster.remembered().is_some() && query::has_object(self.state.world(), object)
     }
 
     /// What is known of the nodes of this name or id.
@@ -174,13 +175,13 @@ impl View<'_> {
         let world = self.state.world();
         let is_called =
             |node: &&tartan_model::Node| node.name.as_str() == called || node.id.to_string() == called;
-        let nodes = world.nodes().filter(is_called);
+        let nodes = world.peers.all().filter(is_called);
         let mut found: std::collections::BTreeMap<NodeId, KnownNode> =
             nodes.map(|node| (node.id, KnownNode { node: Some(node.clone()), blocks: Vec::new() })).collect();
         if let Ok(id) = called.parse() {
             found.entry(id).or_default();
         }
-        for (network, block, owner) in world.blocks() {
+        for (network, block, owner) in world.ipam.blocks() {
             if let Some(known) = found.get_mut(owner) {
                 known.blocks.push(LeftBlock { network: network.clone(), block: *block });
             }

@@ -2,7 +2,7 @@
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Plan;
-use tartan_decide::{Update, World};
+use tartan_decide::{Update, World, query};
 use tartan_objects::object::Object;
 
 use crate::query::View;
@@ -25,7 +25,7 @@ impl View<'_> {
         let mut world = self.state.world().clone();
         for mut object in objects.iter().cloned() {
             if let Object::ClusterNetwork(network) = &mut object {
-                network.size_blocks(world.network(&network.metadata.name));
+                network.size_blocks(world.networks.get(&network.metadata.name));
                 // What is kept beside the stored network is part of this object.
                 let _ = world.apply(Update::Transport(network.metadata.name.clone(), None));
             }
@@ -34,7 +34,7 @@ impl View<'_> {
             let _ = world.apply(update.map_err(|error| failure(FailureCode::Invalid, error.to_string()))?);
         }
         world.finish_batch();
-        let (mut rows, mut notes) = world.wanted();
+        let (mut rows, mut notes) = query::desired_state(&world);
         let (learned, obstacles) = self.routing.planned(&world);
         rows.extend(learned);
         notes.extend(obstacles.into_iter().map(|obstacle| format!("BGP: {obstacle}")));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tartan_api::VERSION;
 use tartan_api::verb::{PeerCount, Status, StoreStatus};
-use tartan_decide::Scope;
+use tartan_decide::{Scope, query};
 use tartan_model::{Node, NodeId};
 use tartan_probe::Health;
 
@@ -21,8 +21,8 @@ impl View<'_> {
         warnings.retain(|warning| !reasons.iter().any(|reason| reason.message.ends_with(&warning.message)));
         let messages = |reports: Vec<Report>| reports.into_iter().map(|report| report.message).collect();
         Status {
-            node: world.name().clone(),
-            id: world.this(),
+            node: world.local.name().clone(),
+            id: world.local.id(),
             version: VERSION.into(),
             healthy: reasons.is_empty(),
             reasons: messages(reasons),
@@ -33,14 +33,14 @@ impl View<'_> {
                 connected: self.is_connected(members.is_some()),
             },
             fabric: self.fabric(),
-            uplink: world.report_uplink(),
+            uplink: query::report_uplink(world),
             peers: self.count_peers(members),
-            endpoints: world.endpoints().count(),
+            endpoints: world.workloads.endpoints().count(),
             guards: self.kernel.guards(),
-            policies: world.policies_in_force(),
-            remote_endpoints: world.remote_endpoints().count(),
+            policies: world.policy.enforced_count(),
+            remote_endpoints: world.workloads.remote_endpoints(&world.networks, &world.ipam).count(),
             name_servers: self.pods.name_servers(self.state),
-            networks: world.report_networks(),
+            networks: query::report_networks(world),
             last_error: self.state.last_error().map(Into::into),
             since: humantime::format_rfc3339_seconds(self.state.started()).to_string(),
         }
@@ -52,7 +52,7 @@ impl View<'_> {
     }
 
     fn fabric(&self) -> String {
-        let networks = self.state.world().networks();
+        let networks = self.state.world().networks.iter();
         let names: BTreeSet<String> = networks
             .filter_map(|network| Some(serde_json::to_value(network.fabric).ok()?.as_str()?.to_string()))
             .collect();
@@ -64,10 +64,10 @@ impl View<'_> {
         let is_alive = |peer: &NodeId| members.is_some_and(|members| members.is_alive(peer));
         let lives = |peer: &&Node| match self.prober.engine().health(&peer.id) {
             Health::Works | Health::LargeLost => true,
-            Health::Unknown => is_alive(&peer.id) && world.missing_keys(&peer.id).is_none(),
+            Health::Unknown => is_alive(&peer.id) && query::missing_keys(world, &peer.id).is_none(),
             Health::OneWay | Health::Dead => false,
         };
-        let peers = || world.peers();
+        let peers = || world.peers.iter();
         PeerCount {
             up: peers().filter(lives).filter(|peer| self.is_reached(&peer.id)).count(),
             total: peers().count(),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tartan_api::verb::BgpPeerRow;
 use tartan_bgp::{AnyCommunity, Community, PeerReport, State, bfd};
-use tartan_decide::{BgpPeer, Scope, World};
+use tartan_decide::{BgpPeer, Scope, World, query};
 use tartan_io_bgp::Desired;
 use tartan_model::{Cidr, NodeName};
 use tartan_rib::{Rib, Source, Update};
@@ -128,7 +128,7 @@ impl BgpSpeaker {
         is_restarted: bool,
         now: Instant,
     ) -> Changes {
-        if is_leaving && !self.is_leaving && self.is_wanted() && world.has_bgp_stand_in() {
+        if is_leaving && !self.is_leaving && self.is_wanted() && query::has_bgp_stand_in(world) {
             self.withdraws_at = Some(now + DRAIN_TIME);
         }
         (self.is_dirty, self.is_leaving) = (false, is_leaving);
@@ -146,7 +146,7 @@ impl BgpSpeaker {
         }
         self.links = adapt(mem::take(&mut self.links), places);
         self.start(is_restarted, now);
-        let peers = if self.is_wanted() { world.bgp_peers() } else { BTreeMap::new() };
+        let peers = if self.is_wanted() { query::bgp_peers(world) } else { BTreeMap::new() };
         self.set_peers(&peers, world, now);
         let is_restarted = |(peer, server): &(IpAddr, Option<u64>)| {
             peers.contains_key(peer) && self.server_of(*peer) != *server
@@ -182,7 +182,7 @@ impl BgpSpeaker {
     /// Tells the servers their peers and prefixes.
     fn set_peers(&mut self, peers: &BTreeMap<IpAddr, BgpPeer>, world: &World, now: Instant) {
         self.passwords.read(peers.values(), now);
-        let mut own = world.bgp_prefixes();
+        let mut own = query::bgp_prefixes(world);
         if self.withdraws_at.is_some() {
             let yields = AnyCommunity::Plain(Community::GRACEFUL_SHUTDOWN);
             own.values_mut().for_each(|communities| communities.push(yields));
@@ -339,7 +339,7 @@ impl BgpSpeaker {
         (!links.is_empty()).then(|| PathsQuery {
             links,
             peers: self.peers.clone(),
-            facts: world.route_facts(),
+            facts: query::route_facts(world),
             names: names(world).into_iter().map(|(address, name)| (address, name.clone())).collect(),
         })
     }
@@ -348,7 +348,7 @@ impl BgpSpeaker {
 /// The names of the other nodes, by their addresses.
 fn names(world: &World) -> HashMap<IpAddr, &NodeName> {
     let mut names = HashMap::new();
-    for node in world.peers() {
+    for node in world.peers.iter() {
         names.extend(node.addresses.iter().map(|own| (own.address(), &node.name)));
     }
     names

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use tartan_bgp::{LearnedRoute, SpeakerConfig};
 use tartan_dataplane::{NextHop, NextHops};
-use tartan_decide::World;
+use tartan_decide::{World, query};
 use tartan_io_bgp::{PORT, Report, Server, ServerError};
 use tartan_model::{Cidr, IfName, InterfaceAddress};
 use tartan_rib::{Candidate, Preference, Source, Update};
@@ -46,8 +46,10 @@ pub(super) struct Running {
 impl Place {
     /// The uplink, and the other links that have routers. Empty if this node does not speak BGP.
     pub(super) fn all(world: &World) -> Vec<Place> {
-        let Some((config, uplink)) = world.bgp_speaker().zip(world.uplink()) else { return Vec::new() };
-        let others = world.router_links().iter().map(|link| (&link.name, link.addresses.as_slice()));
+        let Some((config, uplink)) = query::bgp_speaker(world).zip(world.local.uplink()) else {
+            return Vec::new();
+        };
+        let others = world.local.router_links().iter().map(|link| (&link.name, link.addresses.as_slice()));
         let links = [(&uplink.name, uplink.addresses.as_slice())].into_iter().chain(others);
         Place::on_links(&config, links)
     }

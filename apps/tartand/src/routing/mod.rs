@@ -14,7 +14,8 @@ use std::time::Instant;
 
 use tartan_api::verb::{BgpPeerRow, RouteRow};
 use tartan_dataplane::{Route, Row};
-use tartan_decide::{RouteFacts, Scope, World, is_learned, report_route};
+use tartan_decide::query::report_route;
+use tartan_decide::{RouteFacts, Scope, World, is_learned, query};
 use tartan_model::{Cidr, NodeId};
 use tartan_rib::{BestRoute, Refusal, Rib, Source, Update};
 use tracing::{debug, warn};
@@ -134,9 +135,9 @@ impl Routing {
             self.restore(kernel.view());
         }
         // Without an uplink the routes of before stay: it may come late.
-        self.is_ready = self.is_restored && world.in_sync() && world.uplink().is_some();
+        self.is_ready = self.is_restored && world.local.in_sync() && world.local.uplink().is_some();
         if self.is_ready && self.speaker.is_due(is_leaving, now) {
-            self.set_facts(world.route_facts());
+            self.set_facts(query::route_facts(world));
             let was_wanted = self.speaker.is_wanted();
             let is_restarted = self.was_forwarding || self.rib.routes().next().is_some();
             let Changes { restarted, updates } = self.speaker.update(world, is_leaving, is_restarted, now);
@@ -209,11 +210,11 @@ impl Routing {
         let (mut rib, mut facts, mut routes) = (self.rib.clone(), self.facts.clone(), self.kept.clone());
         let mut obstacles = BTreeSet::new();
         if self.is_ready {
-            if world.bgp_speaker().is_none() {
+            if query::bgp_speaker(world).is_none() {
                 return (Vec::new(), obstacles);
             }
-            facts = world.route_facts();
-            let mut peers = world.bgp_peers();
+            facts = query::route_facts(world);
+            let mut peers = query::bgp_peers(world);
             peers.retain(|_, peer| {
                 let obstacle = self.speaker.obstacle(peer);
                 let is_spoken_with = obstacle.is_none();
@@ -305,7 +306,7 @@ impl Routing {
     /// Whether routes lead to all blocks of a node that are told by BGP.
     pub(crate) fn reaches(&self, world: &World, node: &NodeId) -> bool {
         let has_route = |block: &Cidr| self.rib.route(block).is_some() || self.kept.contains_key(block);
-        world.bgp_blocks_of(node).iter().all(|(block, _)| has_route(block))
+        query::bgp_blocks_of(world, node).iter().all(|(block, _)| has_route(block))
     }
 
     fn route(&self, prefix: &Cidr, best: &BestRoute) -> Route {
@@ -315,6 +316,6 @@ impl Routing {
 
 /// The routes to the blocks of other nodes that follow from what these publish.
 fn direct_routes(world: &World, facts: &RouteFacts) -> Vec<(Cidr, Route)> {
-    let blocks = world.peers().flat_map(|peer| world.bgp_blocks_of(&peer.id));
+    let blocks = world.peers.iter().flat_map(|peer| query::bgp_blocks_of(world, &peer.id));
     blocks.map(|(prefix, next_hop)| (prefix, facts.route(prefix, next_hop.into()))).collect()
 }

@@ -200,13 +200,13 @@ impl NodeState {
 
     /// The interfaces that are on their way out.
     pub(crate) fn leaving(&self) -> impl Iterator<Item = AttachmentKey> + '_ {
-        let leaving = self.world.endpoints().filter(|attached| attached.phase == Phase::Leaving);
+        let leaving = self.world.workloads.endpoints().filter(|attached| attached.phase == Phase::Leaving);
         leaving.map(|attached| attached.endpoint.key.clone())
     }
 
     /// Whether an interface is to work and its runtime knows of it.
     pub(crate) fn is_wanted(&self, key: &AttachmentKey) -> bool {
-        self.world.endpoint(key).is_some_and(|attached| attached.phase == Phase::Wanted)
+        self.world.workloads.endpoint(key).is_some_and(|attached| attached.phase == Phase::Wanted)
     }
 
     /// Logs an error, and shows it as the last one.
@@ -237,11 +237,11 @@ impl NodeState {
     /// Schedules what this tick could not do, and the rest of the addresses that it released.
     pub(crate) fn end_tick(&mut self, now: Instant) {
         self.journal.schedule_retry(now);
-        let resting = self.world.resting();
+        let resting = self.world.ipam.resting();
         self.rests.retain(|address, _| resting.contains(address));
         for address in resting {
             if !self.rests.contains_key(address) {
-                self.rests.insert(address.clone(), now + self.world.rest(&address.0));
+                self.rests.insert(address.clone(), now + self.world.networks.cooldown(&address.0));
             }
         }
     }

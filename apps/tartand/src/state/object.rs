@@ -14,12 +14,12 @@ pub(crate) fn is_about_networks(object: &Object) -> bool {
 pub(crate) fn is_current(world: &World, object: &Object) -> bool {
     match object {
         Object::ClusterNetwork(it) => {
-            let known = world.network(&it.metadata.name).zip(it.resolve().ok());
+            let known = world.networks.get(&it.metadata.name).zip(it.resolve().ok());
             known.is_some_and(|(known, written)| *known == with_ip_pools(written, known))
         }
-        Object::Policy(it) => world.policy_object(it.kind(), &it.name()).is_some_and(|known| **known == *it),
+        Object::Policy(it) => world.policy.object(it.kind(), &it.name()).is_some_and(|known| **known == *it),
         Object::NetworkPolicy(_) | Object::Namespace(_) | Object::Pod(_) | Object::ServiceAccount(_) => false,
-        _ => world.objects().get(&object.key()) == Some(object),
+        _ => world.objects.get(&object.key()) == Some(object),
     }
 }
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_dataplane::{Row, Rows};
-use tartan_decide::{PathState, Scope, Seal, SleeveSetup, Update, World};
+use tartan_decide::{PathState, Scope, Seal, SleeveSetup, Update, World, query};
 use tartan_handshake::Failure;
 use tartan_model::{Cipher, Encryption, IfName, NodeId, Path};
 
@@ -133,13 +133,13 @@ impl Tunnel {
             return;
         }
         // Until all of it is known, the threads and the kernel go on with what an earlier agent knew.
-        self.is_ready = world.in_sync() && world.uplink().is_some() && !kernel.view().is_stale();
+        self.is_ready = world.local.in_sync() && world.local.uplink().is_some() && !kernel.view().is_stale();
         if !self.is_ready {
             return;
         }
         if mem::take(&mut self.is_stale) || self.end_at.is_some_and(|at| now >= at) {
             self.order_wanted(world, kernel, now);
-            self.begin_ipsec(world.vxlan_ports(), &kernel.view().observed().rows);
+            self.begin_ipsec(world.networks.vxlan_ports(), &kernel.view().observed().rows);
         }
         let moment = now.duration_since(self.start);
         if mem::take(&mut self.ends_inherited_keys) {
@@ -180,14 +180,14 @@ impl Tunnel {
     fn requires_too_much(&self, world: &World, kernel: &KernelView) -> bool {
         let told = self.setup.as_ref().map(|setup| setup.encryption);
         told == Some(Encryption::Required)
-            && world.encryption() != Encryption::Required
+            && world.networks.encryption() != Encryption::Required
             && !kernel.refuses_plain()
     }
 
     /// What the threads have to do. When nothing needs them any more they go on for a while without encrypting, so that no
     /// packet is lost.
     fn setup_of(&mut self, world: &World, now: Instant) -> Option<SleeveSetup> {
-        let wanted = world.sleeve_setup();
+        let wanted = query::sleeve_setup(world);
         if wanted.is_some() {
             self.end_at = None;
             return wanted;

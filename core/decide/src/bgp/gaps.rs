@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use tartan_model::{Name, Node, NodeId, NodeName};
+use tartan_model::{Name, Names, Node, NodeId, NodeName};
 use tartan_objects::calico::{self, BgpFilter, BgpPeerSpec, CalicoNode, GLOBAL, ObjectSelector, PeerAddress};
 use tartan_objects::object::ObjectKind;
 use thiserror::Error;
 
 use super::session_address;
 use super::sessions::selects;
-use crate::{Condition, Names, World};
+use crate::bgp::sessions;
+use crate::ipam::request;
+use crate::{Condition, World, bgp};
 
 /// The kinds that only have an effect if a network uses BGP.
 const NEED_BGP: [ObjectKind; 5] = [
@@ -41,96 +43,97 @@ pub enum SessionGap {
     PeerReflects,
 }
 
-impl World {
-    /// Returns what a person should know of the objects for BGP although this node does what they say. `is_reached` tells
-    /// whether routes lead to all pods of a node.
-    pub fn bgp_warnings(&self, is_reached: impl Fn(&NodeId) -> bool) -> Vec<Condition> {
-        if !self.in_sync || self.bgp_networks().next().is_none() {
-            return Vec::new();
+/// Returns what a person should know of the objects for BGP although this node does what they say. `is_reached` tells
+/// whether routes lead to all pods of a node.
+pub fn bgp_warnings(world: &World, is_reached: impl Fn(&NodeId) -> bool) -> Vec<Condition> {
+    if !world.local.in_sync() || world.networks.with_bgp(&world.local).next().is_none() {
+        return Vec::new();
+    }
+    let no_session = missing_sessions(world, is_reached).map(|(_, condition)| condition);
+    no_session.into_iter().chain(idle_peers(world)).chain(request::namespaces_without_pool(world)).collect()
+}
+
+/// Finds routers that BGPPeers filter by one address, and not by another one that this node speaks with. Each router is given
+/// by these addresses.
+pub fn bypassed_filters<'a>(world: &World, routers: impl Iterator<Item = &'a Vec<IpAddr>>) -> Vec<Condition> {
+    let labels = world.local.labels(&world.objects);
+    let is_filtered = |address: &IpAddr| {
+        let mut specs = world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
+        specs.any(|spec| {
+            let is_named = spec.peer_ip == Some(PeerAddress(*address));
+            is_named && !spec.filters.is_empty() && selects(spec, world.local.name(), &labels)
+        })
+    };
+    let bypassed = |addresses: &Vec<IpAddr>| {
+        let filtered = *addresses.iter().find(|address| is_filtered(address))?;
+        let open = *addresses.iter().find(|address| !is_filtered(address))?;
+        Some(Condition::FilterBypassed { filtered, open })
+    };
+    routers.filter_map(bypassed).collect()
+}
+
+/// Returns why this node learns no routes to the pods of another one, if no object sets up a session for them.
+pub fn missing_session(world: &World, node: &NodeId) -> Option<Condition> {
+    let (node, neighbors) = (world.peers.get(node)?, Neighbors::of(world)?);
+    let is_missing = !neighbors.has(node);
+    is_missing.then(|| Condition::NoSession { nodes: Names::of([&node.name]), reason: neighbors.gap })
+}
+
+/// Returns the nodes with which no object sets up the session that this one needs, and says why. `is_reached` tells whether
+/// routes lead to all pods of a node.
+pub fn missing_sessions(
+    world: &World,
+    is_reached: impl Fn(&NodeId) -> bool,
+) -> Option<(BTreeSet<NodeId>, Condition)> {
+    let neighbors = Neighbors::of(world)?;
+    let missing = world.peers.iter().filter(|node| {
+        // Routers outside may pass on the routes of nodes, and only their routes tell.
+        let is_passed_on = || neighbors.has_routers && is_reached(&node.id);
+        !neighbors.has(node) && !bgp::bgp_blocks_of(world, &node.id).is_empty() && !is_passed_on()
+    });
+    let missing: Vec<&Node> = missing.collect();
+    let nodes = Names::of(missing.iter().map(|node| &node.name));
+    let condition = Condition::NoSession { nodes, reason: neighbors.gap };
+    (!missing.is_empty()).then(|| (missing.iter().map(|node| node.id).collect(), condition))
+}
+
+/// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
+pub(crate) fn idle_bgp(world: &World) -> Vec<Condition> {
+    let count: usize = NEED_BGP.into_iter().map(|kind| world.objects.count(kind)).sum();
+    if !world.local.in_sync() || world.networks.is_empty() || count == 0 {
+        return Vec::new();
+    }
+    if world.networks.iter().all(|network| network.bgp.is_none()) {
+        return vec![Condition::IdleBgp { count }];
+    }
+    let named = world.objects.all::<calico::BgpPeer>().flat_map(|peer| {
+        peer.spec.filters.iter().map(move |filter| (peer.metadata.name.clone(), filter.clone()))
+    });
+    let missing = named.filter(|(_, filter)| world.objects.named::<BgpFilter>(filter.as_str()).is_none());
+    missing.map(|(peer, filter)| Condition::NoFilter { peer, filter }).collect()
+}
+
+/// BGPPeers without effect, most often because of a typing error.
+fn idle_peers(world: &World) -> Vec<Condition> {
+    if world.objects.count(ObjectKind::BgpPeer) == 0 {
+        return Vec::new();
+    }
+    let nodes = world
+        .peers
+        .with_local(&world.local)
+        .map(|node| (node.name.clone(), world.objects.node_labels(&node)));
+    let nodes: BTreeMap<_, _> = nodes.collect();
+    let mut idle: BTreeMap<&'static str, Vec<&Name>> = BTreeMap::new();
+    for peer in world.objects.all::<calico::BgpPeer>() {
+        if let Some(key) = idle_key(&peer.spec, &nodes) {
+            idle.entry(key).or_default().push(&peer.metadata.name);
         }
-        let no_session = self.missing_sessions(is_reached).map(|(_, condition)| condition);
-        no_session.into_iter().chain(self.idle_peers()).chain(self.namespaces_without_pool()).collect()
     }
+    idle.into_iter().map(|(key, peers)| Condition::IdlePeers { peers: Names::of(peers), key }).collect()
+}
 
-    /// Finds routers that BGPPeers filter by one address, and not by another one that this node speaks with. Each router is given
-    /// by these addresses.
-    pub fn bypassed_filters<'a>(&self, routers: impl Iterator<Item = &'a Vec<IpAddr>>) -> Vec<Condition> {
-        let labels = self.this_nodes_labels();
-        let is_filtered = |address: &IpAddr| {
-            let mut specs = self.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
-            specs.any(|spec| {
-                let is_named = spec.peer_ip == Some(PeerAddress(*address));
-                is_named && !spec.filters.is_empty() && selects(spec, &self.name, &labels)
-            })
-        };
-        let bypassed = |addresses: &Vec<IpAddr>| {
-            let filtered = *addresses.iter().find(|address| is_filtered(address))?;
-            let open = *addresses.iter().find(|address| !is_filtered(address))?;
-            Some(Condition::FilterBypassed { filtered, open })
-        };
-        routers.filter_map(bypassed).collect()
-    }
-
-    /// Returns why this node learns no routes to the pods of another one, if no object sets up a session for them.
-    pub fn missing_session(&self, node: &NodeId) -> Option<Condition> {
-        let (node, neighbors) = (self.node(node)?, Neighbors::of(self)?);
-        let is_missing = !neighbors.has(node);
-        is_missing.then(|| Condition::NoSession { nodes: Names::of([&node.name]), reason: neighbors.gap })
-    }
-
-    /// Returns the nodes with which no object sets up the session that this one needs, and says why. `is_reached` tells whether
-    /// routes lead to all pods of a node.
-    pub fn missing_sessions(
-        &self,
-        is_reached: impl Fn(&NodeId) -> bool,
-    ) -> Option<(BTreeSet<NodeId>, Condition)> {
-        let neighbors = Neighbors::of(self)?;
-        let missing = self.peers().filter(|node| {
-            // Routers outside may pass on the routes of nodes, and only their routes tell.
-            let is_passed_on = || neighbors.has_routers && is_reached(&node.id);
-            !neighbors.has(node) && !self.bgp_blocks_of(&node.id).is_empty() && !is_passed_on()
-        });
-        let missing: Vec<&Node> = missing.collect();
-        let nodes = Names::of(missing.iter().map(|node| &node.name));
-        let condition = Condition::NoSession { nodes, reason: neighbors.gap };
-        (!missing.is_empty()).then(|| (missing.iter().map(|node| node.id).collect(), condition))
-    }
-
-    /// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
-    pub(crate) fn idle_bgp(&self) -> Vec<Condition> {
-        let count: usize = NEED_BGP.into_iter().map(|kind| self.objects.count(kind)).sum();
-        if !self.in_sync || self.networks.is_empty() || count == 0 {
-            return Vec::new();
-        }
-        if self.networks.values().all(|network| network.bgp.is_none()) {
-            return vec![Condition::IdleBgp { count }];
-        }
-        let named = self.objects.all::<calico::BgpPeer>().flat_map(|peer| {
-            peer.spec.filters.iter().map(move |filter| (peer.metadata.name.clone(), filter.clone()))
-        });
-        let missing = named.filter(|(_, filter)| self.objects.named::<BgpFilter>(filter.as_str()).is_none());
-        missing.map(|(peer, filter)| Condition::NoFilter { peer, filter }).collect()
-    }
-
-    /// BGPPeers without effect, most often because of a typing error.
-    fn idle_peers(&self) -> Vec<Condition> {
-        if self.objects.count(ObjectKind::BgpPeer) == 0 {
-            return Vec::new();
-        }
-        let nodes = self.every_node().map(|node| (node.name.clone(), self.objects.node_labels(&node)));
-        let nodes: BTreeMap<_, _> = nodes.collect();
-        let mut idle: BTreeMap<&'static str, Vec<&Name>> = BTreeMap::new();
-        for peer in self.objects.all::<calico::BgpPeer>() {
-            if let Some(key) = idle_key(&peer.spec, &nodes) {
-                idle.entry(key).or_default().push(&peer.metadata.name);
-            }
-        }
-        idle.into_iter().map(|(key, peers)| Condition::IdlePeers { peers: Names::of(peers), key }).collect()
-    }
-
-    fn is_reflector(&self, node: &NodeName) -> bool {
-        self.objects.node(node).is_some_and(|node| node.spec.bgp.route_reflector_cluster_id.is_some())
-    }
+fn is_reflector(world: &World, node: &NodeName) -> bool {
+    world.objects.node(node).is_some_and(|node| node.spec.bgp.route_reflector_cluster_id.is_some())
 }
 
 /// The first key of a BGPPeer that fits none of these nodes.
@@ -171,14 +174,14 @@ impl Neighbors {
         if is_meshed && !written.any(|node| node.spec.bgp.route_reflector_cluster_id.is_some()) {
             return None;
         }
-        let own = world.own_node()?;
-        let asn = world.part(&own, world.usual_asn()?).asn;
-        let mut routers = world.bgp_peers();
+        let own = world.local.node()?;
+        let asn = sessions::settings_of(world, &own, sessions::default_asn(world)?).asn;
+        let mut routers = bgp::bgp_peers(world);
         let addresses = routers.keys().copied().collect();
-        for node in world.peers() {
+        for node in world.peers.iter() {
             for address in &node.addresses {
                 let has_session = routers.remove(&address.address()).is_some();
-                if has_session && world.is_reflector(&node.name) {
+                if has_session && is_reflector(world, &node.name) {
                     return None;
                 }
             }
@@ -189,7 +192,7 @@ impl Neighbors {
         }
         let gap = if !is_meshed {
             SessionGap::MeshOff
-        } else if world.is_reflector(&own.name) {
+        } else if is_reflector(world, &own.name) {
             SessionGap::ThisReflects
         } else {
             SessionGap::PeerReflects

@@ -20,8 +20,10 @@ use crate::World;
 
 /// The most prefixes that a peer of a BGPPeer may announce.
 const MAX_PREFIXES: usize = 10_000;
+
 /// The same for a node that is a route reflector: it passes on the blocks of all nodes.
 const MAX_REFLECTED: usize = 1_000_000;
+
 /// For how many seconds other nodes keep this one's routes while its agent does not speak. Nobody else can have its blocks
 /// meanwhile, and if the node itself dies, BFD notices. Routes that a reflector passes on may be outdated much sooner.
 const NODE_RESTART_TIME: u16 = 3600;
@@ -55,32 +57,30 @@ pub(super) struct Part {
     pub(super) cluster: Option<Ipv4Addr>,
 }
 
-impl World {
-    /// The AS number of nodes that have none of their own; None if no network's routes are told by BGP.
-    pub(super) fn usual_asn(&self) -> Option<Asn> {
-        let (_, bgp) = self.bgp_networks().next()?;
-        let written = self.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
-        Some(written.map_or_else(|| bgp.as_number.get(), AsNumber::get))
-    }
+/// The AS number of nodes that have none of their own; None if no network's routes are told by BGP.
+pub(crate) fn default_asn(world: &World) -> Option<Asn> {
+    let (_, bgp) = world.networks.with_bgp(&world.local).next()?;
+    let written = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
+    Some(written.map_or_else(|| bgp.as_number.get(), AsNumber::get))
+}
 
-    /// A node's part in BGP.
-    pub(super) fn part(&self, node: &Node, usual: Asn) -> Part {
-        let written = self.objects.node(&node.name).map(|object| &object.spec.bgp);
-        let asn = written.and_then(|bgp| bgp.as_number).map_or(usual, AsNumber::get);
-        Part { asn, cluster: written.and_then(|bgp| bgp.route_reflector_cluster_id) }
-    }
+/// A node's part in BGP.
+pub(super) fn settings_of(world: &World, node: &Node, usual: Asn) -> Part {
+    let written = world.objects.node(&node.name).map(|object| &object.spec.bgp);
+    let asn = written.and_then(|bgp| bgp.as_number).map_or(usual, AsNumber::get);
+    Part { asn, cluster: written.and_then(|bgp| bgp.route_reflector_cluster_id) }
+}
 
-    /// The ranges that pods have addresses from: pools, and blocks that pods still live in after their pool was removed.
-    fn pod_ranges(&self) -> Vec<Cidr> {
-        let pools = self.bgp_networks().flat_map(|(network, _)| network.ranges());
-        let mut ranges: Vec<Cidr> = pools.collect();
-        let blocks = self.bgp_networks().filter_map(|(network, _)| self.blocks.get(&network.name));
-        let blocks = blocks.flat_map(BTreeMap::keys);
-        let left: Vec<Cidr> =
-            blocks.filter(|block| !ranges.iter().any(|range| range.covers(block))).copied().collect();
-        ranges.extend(left);
-        ranges
-    }
+/// The ranges that pods have addresses from: pools, and blocks that pods still live in after their pool was removed.
+fn pod_ranges(world: &World) -> Vec<Cidr> {
+    let pools = world.networks.with_bgp(&world.local).flat_map(|(network, _)| network.ranges());
+    let mut ranges: Vec<Cidr> = pools.collect();
+    let blocks =
+        world.networks.with_bgp(&world.local).flat_map(|(network, _)| world.ipam.taken_in(&network.name));
+    let left: Vec<Cidr> =
+        blocks.filter(|block| !ranges.iter().any(|range| range.covers(block))).copied().collect();
+    ranges.extend(left);
+    ranges
 }
 
 /// The pools that routers outside do not learn the routes to.
@@ -92,7 +92,7 @@ impl<'a> Sessions<'a> {
     pub(super) fn new(world: &'a World, own: &'a Node, usual: Asn) -> Sessions<'a> {
         let speaking = |node: &'a Node| Speaking {
             node,
-            part: world.part(node, usual),
+            part: settings_of(world, node, usual),
             // Only BGPPeers look at them.
             labels: if world.objects.count(ObjectKind::BgpPeer) == 0 {
                 BTreeMap::new()
@@ -100,13 +100,13 @@ impl<'a> Sessions<'a> {
                 world.objects.node_labels(node)
             },
         };
-        let others: Vec<Speaking<'a>> = world.peers().map(speaking).collect();
-        let has_bfd = world.bgp_networks().all(|(_, bgp)| bgp.bfd);
+        let others: Vec<Speaking<'a>> = world.peers.iter().map(speaking).collect();
+        let has_bfd = world.networks.with_bgp(&world.local).all(|(_, bgp)| bgp.bfd);
         Sessions {
             own: speaking(own),
             configuration: world.objects.bgp_configuration(GLOBAL).cloned().unwrap_or_default(),
-            pods: world.pod_ranges(),
-            hidden: world.bgp_networks().flat_map(|(network, _)| hidden(network)).collect(),
+            pods: pod_ranges(world),
+            hidden: world.networks.with_bgp(&world.local).flat_map(|(network, _)| hidden(network)).collect(),
             bfd: has_bfd.then(|| watch(bfd_interval(others.len()), true)),
             others,
             world,
@@ -115,7 +115,7 @@ impl<'a> Sessions<'a> {
 
     /// All sessions, by the peer's address.
     pub(super) fn all(&self) -> BTreeMap<IpAddr, BgpPeer> {
-        let routers = self.world.bgp_networks().flat_map(|(_, bgp)| &bgp.peers);
+        let routers = self.world.networks.with_bgp(&self.world.local).flat_map(|(_, bgp)| &bgp.peers);
         let routers = routers.map(|router| (router.address, self.completed(BgpPeer::router(router), None)));
         let mut all: BTreeMap<IpAddr, BgpPeer> = routers.chain(self.mesh()).collect();
         for (address, mut peer) in self.written() {

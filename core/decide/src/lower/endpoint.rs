@@ -2,20 +2,19 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_dataplane::Scope as AddressScope;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{
-    Address, ElementValue, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows, Sysctl,
-    SysctlKey, receiver_tag,
+    Address, ElementValue, Link, LinkKind, Neighbor, NetnsToken, Peer, Route, RouteKind, Row, Rows,
+    Scope as AddressScope, Sysctl, SysctlKey, receiver_tag,
 };
 use tartan_model::{
     Attachment, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Mac, Runtime, SleeveEnd,
 };
 
 use super::{GATEWAY_IPV4, GATEWAY_IPV6, carries, element, link_local, link_local_of, via};
-use crate::aliases::address_for;
-use crate::attach::is_first_of_podman;
-use crate::bandwidth::limit;
+use crate::containers::is_first_of_podman;
+use crate::lower::bandwidth::limit;
+use crate::policy::aliases::address_for;
 use crate::{EndpointChoice, PodNetwork};
 
 /// The metric of the default routes that podman makes for its own networks, in both families (netavark,

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use tartan_dataplane::Scope as AddressScope;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{
-    Address, ElementValue, Fdb, Flood, LinkKind, Neighbor, PortMac, Route, RouteKind, Row, TUNNEL_TAG,
+    Address, ElementValue, Fdb, Flood, LinkKind, Neighbor, PortMac, Route, RouteKind, Row,
+    Scope as AddressScope, TUNNEL_TAG,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Path};
 use tartan_objects::network::VxlanDriver;

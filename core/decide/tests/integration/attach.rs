@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use tartan_api::cni::Listed;
 use tartan_api::prev::ListedRoute;
 use tartan_dataplane::{Key, Route, RouteKind, Row, Rows};
+use tartan_decide::query::{added, differences};
 use tartan_decide::{
-    Attach, Choice, Condition, Effects, EndpointChoice, Record, Refused, Scope, Sides, Update, World, added,
-    differences, inside, lower,
+    Attach, Choice, Condition, Effects, EndpointChoice, Record, Refused, Scope, Sides, Update, World, inside,
+    lower, query,
 };
 use tartan_ipam::MAX_RELEASED;
 use tartan_model::{
@@ -114,7 +115,7 @@ fn ask(world: &mut World, container: &str, ips: &[&str]) -> Result<Vec<IpAddr>, 
     let key = key(container, "eth0");
     let ips = ips.iter().map(|ip| ip.parse().unwrap()).collect();
     world.apply(Update::Attach(Attach { ips, ..attach(&key, "blue", &[]) }))?;
-    Ok(world.endpoint(&key).unwrap().endpoint.addresses.clone())
+    Ok(world.workloads.endpoint(&key).unwrap().endpoint.addresses.clone())
 }
 
 #[test]
@@ -149,9 +150,9 @@ fn a_gc_is_for_the_interfaces_of_its_own_network_only() {
         world.apply(Update::Attach(Attach { list, ..attach(&key(container, "eth0"), "blue", &[]) })).unwrap();
     }
     let one = "one".parse().unwrap();
-    assert_eq!(world.stale(&one, &BTreeSet::from([key("a", "eth0")])), [key("b", "eth0")]);
-    assert_eq!(world.stale(&one, &BTreeSet::new()), [key("a", "eth0"), key("b", "eth0")]);
-    assert_eq!(world.stale(&"three".parse().unwrap(), &BTreeSet::new()), [] as [AttachmentKey; 0]);
+    assert_eq!(world.workloads.stale(&one, &BTreeSet::from([key("a", "eth0")])), [key("b", "eth0")]);
+    assert_eq!(world.workloads.stale(&one, &BTreeSet::new()), [key("a", "eth0"), key("b", "eth0")]);
+    assert_eq!(world.workloads.stale(&"three".parse().unwrap(), &BTreeSet::new()), [] as [AttachmentKey; 0]);
 }
 
 #[test]
@@ -271,7 +272,7 @@ fn published(world: &World, key: &AttachmentKey) -> Option<String> {
 #[test]
 fn a_pod_has_the_labels_of_the_object_with_its_uid() {
     let mut world = world();
-    let mut blue = world.network(&"blue".parse().unwrap()).unwrap().clone();
+    let mut blue = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     blue.policy = true;
     world.apply(Update::Network(blue.name.clone(), Some(blue))).unwrap();
     world.apply(Update::ReportsOwnPods).unwrap();
@@ -306,7 +307,8 @@ fn an_address_of_a_running_pod_is_given_last() {
     };
     world.apply(running("default/old", &["10.0.0.2", "fd00:0::2"])).unwrap();
     world.apply(running("default/agent", &["172.30.0.1"])).unwrap();
-    let lost = |world: &World| world.pods_without_interface().map(ToString::to_string).collect::<Vec<_>>();
+    let lost =
+        |world: &World| query::pods_without_interface(world).map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(lost(&world), ["default/old"]);
     let given = ask(&mut world, "a", &[]).unwrap();
     assert_eq!(given.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.3", "fd00::3"]);
@@ -376,7 +378,7 @@ fn pods_that_a_changed_network_leaves_behind_are_told_of() {
     };
     world.apply(Update::Attach(attach(&key("a", "eth0"), "blue", &[]))).unwrap();
     assert_eq!(told(&world), [""; 0]);
-    let routed = world.network(&"blue".parse().unwrap()).unwrap().clone();
+    let routed = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     let bridged = Network { attachment: Attachment::Bridge, ..routed };
     world.apply(Update::Network(bridged.name.clone(), Some(bridged.clone()))).unwrap();
     assert_eq!(told(&world), ["AttachmentChanged"]);
@@ -396,7 +398,7 @@ fn super_packets_that_may_take_the_sleeve_fit_one_call_of_it() {
     world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
     let size = |world: &World| inside(&choice(world, &key)).link(&key.interface).unwrap().gso_max_size;
     assert_eq!(size(&world), None);
-    let mut network = world.network(&"blue".parse().unwrap()).unwrap().clone();
+    let mut network = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     network.paths = vec![Path::Vxlan, Path::Sleeve];
     world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
     assert_eq!(size(&world), Some(SleeveEnd::GSO_MAX_SIZE));
@@ -405,7 +407,7 @@ fn super_packets_that_may_take_the_sleeve_fit_one_call_of_it() {
 #[test]
 fn where_a_node_knows_its_own_pods_only_a_pod_waits_until_it_is_known_and_is_published_whole() {
     let mut world = world();
-    let mut network = world.network(&"blue".parse().unwrap()).unwrap().clone();
+    let mut network = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     network.policy = true;
     world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
     world.apply(Update::ReportsOwnPods).unwrap();

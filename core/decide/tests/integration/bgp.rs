@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_bgp::{AnyCommunity, Community, Export, NextHopMode, Role};
-use tartan_decide::{BgpPeer, Choice, Scope, Update, World};
+use tartan_decide::{BgpPeer, Choice, Scope, Update, World, query};
 use tartan_model::{Cidr, IfName, Node, NodeId, RouterLink, Uplink};
 use tartan_objects::object::parse;
 
@@ -71,12 +71,12 @@ fn address(text: &str) -> IpAddr {
 }
 
 fn peer(world: &World, of: &str) -> BgpPeer {
-    world.bgp_peers().remove(&address(of)).unwrap()
+    query::bgp_peers(world).remove(&address(of)).unwrap()
 }
 
 /// With whom a node speaks: `ADDRESS AS`.
 fn peers(number: u8, objects: &[String]) -> Vec<String> {
-    let peers = world(number, objects).bgp_peers();
+    let peers = query::bgp_peers(&world(number, objects));
     peers.iter().map(|(address, peer)| format!("{address} {}", peer.config.asn)).collect()
 }
 
@@ -96,7 +96,10 @@ fn nodes_may_have_as_numbers_of_their_own() {
         object("Node", "n2", "bgp: {asNumber: 65002}"),
     ];
     assert_eq!(peers(1, &objects), ["172.30.0.2 65002", "172.30.0.3 64513", "172.30.0.4 64513"]);
-    assert_eq!([1, 2].map(|number| world(number, &objects).bgp_speaker().unwrap().asn), [64513, 65002]);
+    assert_eq!(
+        [1, 2].map(|number| query::bgp_speaker(&world(number, &objects)).unwrap().asn),
+        [64513, 65002]
+    );
     let restart_time = |objects: &[String]| peer(&world(1, objects), "172.30.0.2").config.restart_time;
     assert_eq!([restart_time(&[]), restart_time(&objects)], [Some(3600), Some(300)]);
     assert_eq!(peers(1, &[no_mesh()]), [""; 0]);
@@ -151,7 +154,7 @@ fn routers_can_avoid_a_node_where_others_announce_the_same() {
     let router = object("BGPPeer", "r1", "peerIP: 192.0.2.1, asNumber: 65000");
     let has_stand_in = |objects: &[&String]| {
         let objects: Vec<String> = objects.iter().copied().cloned().collect();
-        world(1, &objects).has_bgp_stand_in()
+        query::has_bgp_stand_in(&world(1, &objects))
     };
     assert!(has_stand_in(&[&services, &router]));
     assert!(!has_stand_in(&[&services]) && !has_stand_in(&[&router]));
@@ -164,8 +167,8 @@ fn a_route_reflector_takes_the_place_of_the_mesh() {
         object("BGPPeer", "reflectors", "peerSelector: kubernetes.io/hostname == 'n1'"),
     ];
     let (mut reflector, client) = (world(1, &objects), world(2, &objects));
-    assert_eq!(reflector.bgp_speaker().unwrap().cluster_id, Ipv4Addr::new(244, 0, 0, 1));
-    assert_eq!(reflector.bgp_peers().len(), 3);
+    assert_eq!(query::bgp_speaker(&reflector).unwrap().cluster_id, Ipv4Addr::new(244, 0, 0, 1));
+    assert_eq!(query::bgp_peers(&reflector).len(), 3);
     assert_eq!(peers(2, &objects), ["172.30.0.1 64512", "172.30.0.3 64512", "172.30.0.4 64512"]);
     let (to_client, to_reflector) =
         (peer(&reflector, "172.30.0.2").config, peer(&client, "172.30.0.1").config);
@@ -199,7 +202,7 @@ fn pods_reach_the_speaker_of_no_router() {
 #[test]
 fn routers_may_be_on_another_link() {
     let mut world = world(1, &[object("BGPPeer", "top", "peerIP: 172.29.0.9, asNumber: 65000")]);
-    assert_eq!(world.routers_off_uplink(), [address("172.29.0.9")]);
+    assert_eq!(query::routers_off_uplink(&world), [address("172.29.0.9")]);
     let addresses = vec!["172.29.0.1/16".parse().unwrap()];
     let links = vec![RouterLink { name: "eth1".parse().unwrap(), addresses }];
     assert!(world.apply(Update::RouterLinks(links.clone())).unwrap().dirty.contains(&Scope::Node));
@@ -235,12 +238,15 @@ fn ranges_of_services_are_announced_and_not_learned() {
     let mut objects = vec![object("BGPConfiguration", "default", &services)];
     let [pods, services]: [Cidr; 2] = ["10.244.0.0/26", "10.96.0.0/12"].map(|range| range.parse().unwrap());
     let tag = |tag| vec![AnyCommunity::Plain(Community(tag))];
-    assert_eq!(world(1, &objects).bgp_prefixes(), BTreeMap::from([(pods, tag(1)), (services, vec![])]));
+    assert_eq!(
+        query::bgp_prefixes(&world(1, &objects)),
+        BTreeMap::from([(pods, tag(1)), (services, vec![])])
+    );
     // Only nodes with an endpoint announce a Service that has traffic stay there.
     let mut local = world(1, &objects);
     let addresses: [IpAddr; 2] = ["10.96.0.7", "198.51.100.7"].map(|address| address.parse().unwrap());
     local.apply(Update::LocalServices(addresses.into())).unwrap();
-    let announced: Vec<Cidr> = local.bgp_prefixes().into_keys().collect();
+    let announced: Vec<Cidr> = query::bgp_prefixes(&local).into_keys().collect();
     assert_eq!(announced, [services, "10.96.0.7/32".parse().unwrap(), pods]);
     let rule = Rule { cidr: Some((CidrOperator::In, services)), ..Rule::new(Action::RejectService) };
     assert_eq!(peer(&world(1, &objects), "172.30.0.2").config.import, [Filter { rules: vec![rule] }]);
@@ -249,8 +255,11 @@ fn ranges_of_services_are_announced_and_not_learned() {
     objects.push(format!(
         "{{apiVersion: projectcalico.org/v3, kind: Node, metadata: {{name: n1, labels: {{{label}: \"true\"}}}}}}"
     ));
-    assert_eq!(world(1, &objects).bgp_prefixes(), BTreeMap::from([(pods, tag(2))]));
-    assert_eq!(world(2, &objects).bgp_prefixes(), BTreeMap::from([(pods, tag(1)), (services, vec![])]));
+    assert_eq!(query::bgp_prefixes(&world(1, &objects)), BTreeMap::from([(pods, tag(2))]));
+    assert_eq!(
+        query::bgp_prefixes(&world(2, &objects)),
+        BTreeMap::from([(pods, tag(1)), (services, vec![])])
+    );
 }
 
 /// The code, count and message of each warning of a node, if all four have pods. `has_routes` is whether it has learned routes
@@ -262,7 +271,7 @@ fn warnings(number: u8, objects: &[String], has_routes: bool) -> Vec<(&'static s
         world.apply(Update::Block("default".parse().unwrap(), block, Some(node(owner).id))).unwrap();
     }
     assert!(notes(&world).is_empty(), "such a node is healthy: {:?}", notes(&world));
-    let warnings = world.bgp_warnings(|_| has_routes);
+    let warnings = query::bgp_warnings(&world, |_| has_routes);
     warnings.iter().map(|it| (it.code(), it.count(), it.to_string())).collect()
 }
 
@@ -326,7 +335,7 @@ fn a_filter_that_holds_for_one_address_of_a_router_is_named() {
         object("BGPPeer", name, &format!("peerIP: \"{ip}\", asNumber: 65000, {more}"))
     };
     let warnings = |number: u8, objects: &[String]| -> Vec<String> {
-        let conditions = world(number, objects).bypassed_filters(router.iter());
+        let conditions = query::bypassed_filters(&world(number, objects), router.iter());
         conditions.iter().map(|it| format!("{} {it}", it.code())).collect()
     };
     let filtered = "nodeSelector: rack == 'r1', filters: [pods]";
@@ -343,7 +352,7 @@ fn a_filter_that_holds_for_one_address_of_a_router_is_named() {
 #[test]
 fn objects_without_a_network_that_speaks_bgp_are_named() {
     let world = world_of("flannel", 1, &[no_mesh(), object("BGPPeer", "all", "peerSelector: all()")]);
-    assert!(world.bgp_peers().is_empty());
+    assert!(query::bgp_peers(&world).is_empty());
     let reason = "2 objects of Calico have no effect: no network here has `fabric: bgp`; apply one that has";
     assert_eq!(notes(&world), [reason]);
 }

@@ -9,7 +9,7 @@ use tartan_api::explain::{Explain, Explanation, Layer, Party, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{
     Attach, Call, HttpCall, Lasts, ProxyAnswer, ProxyQuestion, RefusedCall, Scope, Touched, Update, Ways,
-    World,
+    World, query,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, ProtocolNumber, Uplink,
@@ -156,7 +156,7 @@ fn spiffe(account: &str) -> String {
 
 /// What becomes of a request, or why it is not judged.
 fn judged(world: &World, asked: &ProxyQuestion, request: &str) -> String {
-    match world.answer_proxy(asked) {
+    match query::answer_proxy(world, asked) {
         ProxyAnswer::Calls { calls, by_istio, .. } => {
             let http = HttpCall::from(&request.parse::<HttpRequest>().unwrap());
             format!("{:?}", calls.judge(&Call { http: Some(http), by_istio }).0)
@@ -170,7 +170,7 @@ fn judged(world: &World, asked: &ProxyQuestion, request: &str) -> String {
 fn a_sidecar_learns_which_requests_its_pod_takes() {
     let world = with_sockets(shop(MESH));
     let by_frontend = question("web", FRONTEND, WEB);
-    assert_eq!(world.answer_proxy(&by_frontend).lasts(), Lasts::WhileEndsStay);
+    assert_eq!(query::answer_proxy(&world, &by_frontend).lasts(), Lasts::WhileEndsStay);
     for (client, request, expected) in [
         (FRONTEND, "GET /api/x", "Allow"),
         (FRONTEND, "POST /api/x", "Deny"),
@@ -189,9 +189,9 @@ fn a_sidecar_learns_which_requests_its_pod_takes() {
 fn nobody_is_answered_who_may_not_ask_or_before_all_is_known() {
     let asked = question("web", FRONTEND, WEB);
     let mut early = World::new(id(), "n1".parse().unwrap());
-    assert_eq!(early.answer_proxy(&asked), ProxyAnswer::Unknown);
+    assert_eq!(query::answer_proxy(&early, &asked), ProxyAnswer::Unknown);
     learn(&mut early, [network(MESH)]);
-    assert_eq!(early.answer_proxy(&asked), ProxyAnswer::Unknown);
+    assert_eq!(query::answer_proxy(&early, &asked), ProxyAnswer::Unknown);
     let mut world = with_sockets(shop(MESH));
     for (proxy, server) in [
         ("gone", WEB),
@@ -203,18 +203,22 @@ fn nobody_is_answered_who_may_not_ask_or_before_all_is_known() {
         ("web", "127.0.0.1"),
     ] {
         let asked = question(proxy, BATCH, server);
-        assert_eq!(world.answer_proxy(&asked), ProxyAnswer::Unknown, "{proxy}: {server}");
+        assert_eq!(query::answer_proxy(&world, &asked), ProxyAnswer::Unknown, "{proxy}: {server}");
     }
     learn(&mut world, [Update::Detach(key("web"))]);
-    assert_eq!(world.answer_proxy(&asked), ProxyAnswer::Unknown, "the pod is on its way out");
-    assert!(world.proxied().all(|pod| pod.key != key("web")));
+    assert_eq!(query::answer_proxy(&world, &asked), ProxyAnswer::Unknown, "the pod is on its way out");
+    assert!(query::proxied(&world).all(|pod| pod.key != key("web")));
 }
 
 #[test]
 fn the_node_reaches_its_pods_and_who_borrows_its_address_does_not() {
     let world = with_sockets(shop(MESH));
     for client in [NODE, "172.30.0.1", PROBE, "fd16:9254:7127:1337:ffff:ffff:ffff:ffff"] {
-        assert_eq!(world.answer_proxy(&question("web", client, WEB)), ProxyAnswer::OwnNode, "{client}");
+        assert_eq!(
+            query::answer_proxy(&world, &question("web", client, WEB)),
+            ProxyAnswer::OwnNode,
+            "{client}"
+        );
     }
     let from = |origin: &str| {
         let asked = ProxyQuestion { is_origin: true, ..question("web", origin, WEB) };
@@ -322,7 +326,7 @@ fn explain(world: &World, http: Option<&str>) -> Explanation {
         icmp: None,
         http: http.map(|http| http.parse().unwrap()),
     };
-    world.explain(&asked, &NoWays).unwrap()
+    query::explain(world, &asked, &NoWays).unwrap()
 }
 
 #[test]
@@ -382,7 +386,7 @@ fn people_are_told_why_rules_about_requests_let_nothing_in() {
 #[test]
 fn refused_requests_are_told_with_their_rule() {
     let world = with_sockets(shop(MESH));
-    let answer = world.answer_proxy(&question("web", FRONTEND, WEB));
+    let answer = query::answer_proxy(&world, &question("web", FRONTEND, WEB));
     let ProxyAnswer::Calls { calls, by_istio, .. } = answer else { panic!("it has rules") };
     let http: HttpRequest = "POST example.com/api".parse().unwrap();
     let (_, step) = calls.judge(&Call { http: Some(HttpCall::from(&http)), by_istio });
@@ -397,7 +401,7 @@ fn refused_requests_are_told_with_their_rule() {
         last: Duration::from_secs(2),
     };
     let stolen = RefusedCall { http: None, account: Some("jobs/batch".into()), by: None, ..refused.clone() };
-    let rows = world.report_refused_calls(&[refused, stolen], |time| format!("t{}", time.as_secs()));
+    let rows = query::report_refused_calls(&world, &[refused, stolen], |time| format!("t{}", time.as_secs()));
     let connections: Vec<_> = rows.iter().map(|row| row.connection.as_ref().unwrap()).collect();
     assert_eq!((rows[0].reason.as_str(), rows[0].packets), ("policy", 3));
     let policy = connections[0].policy.as_ref().unwrap();

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::{Element, ElementValue, Link, Row};
+use tartan_decide::query::added;
 use tartan_decide::{
     Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, Scope, Update, Ways, World,
-    added, inside, lower,
+    inside, lower, query,
 };
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
@@ -105,12 +106,12 @@ fn a_reserved_address_is_for_who_asks_for_it_until_it_has_rested() {
     assert_eq!(reserve(&mut world, "fd00:1::/56", None).unwrap(), "fd00:1::2/128");
     let web = key("web", "td0");
     world.apply(Update::Attach(attach(&web, Runtime::Docker, &["10.0.0.2"]))).unwrap();
-    let addresses = &world.endpoint(&web).unwrap().endpoint.addresses;
+    let addresses = &world.workloads.endpoint(&web).unwrap().endpoint.addresses;
     assert_eq!(addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2"], "and no other");
-    assert_eq!(world.used(&network, &block), Some(2));
+    assert_eq!(world.ipam.used(&network, &block), Some(2));
     // Nobody came for the other one.
     world.apply(Update::Rested((network.clone(), block, "10.0.0.3".parse().unwrap()))).unwrap();
-    assert_eq!(world.used(&network, &block), Some(1));
+    assert_eq!(world.ipam.used(&network, &block), Some(1));
     assert_eq!(reserve(&mut world, "10.0.0.0/16", Some("10.0.0.3")).unwrap(), "10.0.0.3/32");
     // A start that failed is tried again.
     assert_eq!(reserve(&mut world, "10.0.0.0/16", Some("10.0.0.3")).unwrap(), "10.0.0.3/32");
@@ -135,20 +136,20 @@ fn a_reservation_has_a_block_claimed_for_it() {
 fn a_docker_network_has_the_range_of_a_pool() {
     let mut world = world();
     let subnet = |text: &str| -> Cidr { text.parse().unwrap() };
-    assert_eq!(world.subnet_network(&subnet("10.1.0.0/16")).unwrap().name.as_str(), "other");
-    assert_eq!(world.docker_subnets(), [subnet("10.0.0.0/16"), subnet("fd00::/56")]);
+    assert_eq!(query::subnet_network(&world, &subnet("10.1.0.0/16")).unwrap().name.as_str(), "other");
+    assert_eq!(query::docker_subnets(&world), [subnet("10.0.0.0/16"), subnet("fd00::/56")]);
     assert_eq!(
-        world.subnet_network(&subnet("10.9.0.0/16")).unwrap_err().to_string(),
+        query::subnet_network(&world, &subnet("10.9.0.0/16")).unwrap_err().to_string(),
         "10.9.0.0/16 is no pool of a ClusterNetwork; name the network's pool: docker network create -d tartan --ipam-driver \
          tartan --ipv6 --subnet 10.0.0.0/16 --subnet fd00::/56 NAME"
     );
     // Docker would ask for an IPv4 pool all the same.
-    let mut network = world.network(&"default".parse().unwrap()).unwrap().clone();
+    let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
     network.pools.retain(|pool| pool.family() == Family::Ipv6);
     world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
-    assert!(world.docker_subnets().is_empty());
+    assert!(query::docker_subnets(&world).is_empty());
     let unsynced = World::new(THIS, "n1".parse().unwrap());
-    assert_eq!(unsynced.subnet_network(&subnet("10.0.0.0/16")).unwrap_err(), Refused::NotInSync);
+    assert_eq!(query::subnet_network(&unsynced, &subnet("10.0.0.0/16")).unwrap_err(), Refused::NotInSync);
 }
 
 fn host_end(rows: &[Row]) -> &Link {
@@ -191,7 +192,7 @@ fn nothing_passes_until_the_labels_are_known_by_which_policies_select() {
 #[test]
 fn without_policy_nothing_waits_for_labels() {
     let mut world = world();
-    let mut network = world.network(&"default".parse().unwrap()).unwrap().clone();
+    let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
     network.policy = false;
     world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
     let web = key("web", "eth0");
@@ -230,7 +231,7 @@ fn containers_are_found_by_all_their_names_on_all_nodes() {
     // A node speaks for its own blocks only.
     publish("c", "default/web", "10.0.0.9");
     let named = |world: &World, name: &str| {
-        let found = world.addresses_named(name, None)?;
+        let found = query::addresses_named(world, name, None)?;
         Some(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     };
     assert_eq!(named(&world, "web").as_deref(), Some("10.0.0.7 fd00::7"));
@@ -275,7 +276,7 @@ fn two_networks() -> World {
 fn a_container_finds_others_in_its_own_networks_only() {
     let world = two_networks();
     let found = |client: &str, name: &str| {
-        let found = world.addresses_named(name, client.parse().ok()).unwrap_or_default();
+        let found = query::addresses_named(&world, name, client.parse().ok()).unwrap_or_default();
         found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(found("10.0.0.2", "both"), "10.0.0.3");
@@ -303,7 +304,7 @@ fn explain(world: &World, from: &str, to: &str, port: u16) -> Explanation {
     let (source, destination) = (from.parse().unwrap(), to.parse().unwrap());
     let (protocol, family, source_port, icmp, http) = (ProtocolNumber(6), None, None, None, None);
     let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
-    world.explain(&asked, &NoWays).unwrap()
+    query::explain(world, &asked, &NoWays).unwrap()
 }
 
 #[test]
@@ -397,7 +398,7 @@ fn an_explanation_knows_other_names_and_that_several_containers_have_one() {
 #[test]
 fn an_explanation_says_that_bridged_and_routed_pods_do_not_meet() {
     let mut world = world();
-    let mut network = world.network(&"default".parse().unwrap()).unwrap().clone();
+    let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
     for (name, ip, attachment) in
         [("old", "10.0.0.2", Attachment::Bridge), ("new", "10.0.0.3", Attachment::Routed)]
     {
@@ -412,9 +413,9 @@ fn an_explanation_says_that_bridged_and_routed_pods_do_not_meet() {
 #[test]
 fn questions_for_names_are_answered_at_addresses_of_the_loopback_interface() {
     let mut world = world();
-    assert!(world.name_servers().is_empty());
+    assert!(query::name_servers(&world).is_empty());
     world.apply(Update::ServesNames).unwrap();
-    let servers: Vec<String> = world.name_servers().iter().map(ToString::to_string).collect();
+    let servers: Vec<String> = query::name_servers(&world).iter().map(ToString::to_string).collect();
     assert_eq!(servers, ["169.254.1.53", "fd74:6172:7461:6e::53"]);
     let rows = lower(&world.decide(&Scope::Node).choice.unwrap(), None);
     let held = rows.iter().filter(|row| row.is_on(&IfName::LOOPBACK)).map(ToString::to_string);
@@ -431,9 +432,9 @@ fn routes_stand_beside_those_that_docker_makes() {
         let wanted = Attach { network: network.parse().unwrap(), ..attach(&key, Runtime::Docker, &[ip]) };
         world.apply(Update::Attach(wanted)).unwrap();
         let place = NetnsPlace { path: "/run/docker/netns/x".into(), device: 4, inode: 7 };
-        assert!(world.endpoint(&key).unwrap().endpoint.is_outside());
+        assert!(world.workloads.endpoint(&key).unwrap().endpoint.is_outside());
         world.apply(Update::Entered(key.clone(), place, "eth5".parse().unwrap())).unwrap();
-        assert!(!world.endpoint(&key).unwrap().endpoint.is_outside());
+        assert!(!world.workloads.endpoint(&key).unwrap().endpoint.is_outside());
         let choice = choice(&world, &key);
         let told: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
         let rows = inside(&choice);
@@ -503,7 +504,7 @@ fn a_published_port_is_the_first_that_is_free() {
     let last = Port::new(20_002).unwrap();
     for (container, expected) in [("a", Some(20_000)), ("b", Some(20_001)), ("c", Some(20_002)), ("d", None)]
     {
-        let free = world.free_host_port(&port(20_000), last);
+        let free = world.workloads.free_host_port(&port(20_000), last);
         assert_eq!(free.map(|free| free.port.get()), expected);
         let Some(free) = free else { break };
         let key = key(container, "eth0");
@@ -511,5 +512,5 @@ fn a_published_port_is_the_first_that_is_free() {
         world.apply(Update::Attach(wanted)).unwrap();
     }
     let udp = HostPort { protocol: Protocol::Udp, ..port(20_000) };
-    assert_eq!(world.free_host_port(&udp, last), Some(udp));
+    assert_eq!(world.workloads.free_host_port(&udp, last), Some(udp));
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tartan_api::verb::DeniedRow;
 use tartan_dataplane::Denial;
 use tartan_dataplane::policy::Direction;
-use tartan_decide::{Attach, Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE, Update, World};
+use tartan_decide::{Attach, Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE, Update, World, query};
 use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, Uplink};
 use tartan_objects::object::{Object, parse};
 
@@ -103,7 +103,7 @@ fn heard(world: &World, denials: &[Denial]) -> Denials {
 }
 
 fn rows(world: &World, heard: &Denials) -> Vec<DeniedRow> {
-    world.report_denials(heard, |time| format!("t{}", time.as_secs()))
+    query::report_denials(world, heard, |time| format!("t{}", time.as_secs()))
 }
 
 fn report(world: &World, denials: &[Denial]) -> Vec<DeniedRow> {
@@ -277,10 +277,10 @@ fn a_line_names_the_rule_that_logs() {
         denial(Direction::Egress, (WEB, 40_000), (OUTSIDE, 443)),
         denial(Direction::Egress, (WEB, 40_000), (DB, 80)),
     ];
-    assert_eq!(world.report_logged(&packets), [""; 0], "no rule logs");
+    assert_eq!(query::report_logged(&world, &packets), [""; 0], "no rule logs");
     learn(&mut world, vec![Update::PolicyObject(audit.kind(), audit.name(), Some(Arc::new(audit)))]);
     assert_eq!(
-        world.report_logged(&packets),
+        query::report_logged(&world, &packets),
         [
             "GlobalNetworkPolicy audit, rule 1: pod default/web (10.244.1.10) to 192.0.2.7:443/tcp",
             "GlobalNetworkPolicy audit, rule 1: pod default/web (10.244.1.10) to pod shop/db (10.244.1.11):80/tcp",

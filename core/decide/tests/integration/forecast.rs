@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tartan_api::verb::{EndingConnection, PartyGroup};
 use tartan_dataplane::Connection;
-use tartan_decide::{Forecast, Update, World};
+use tartan_decide::{Forecast, Update, World, query};
 use tartan_model::RouterLink;
 use tartan_objects::object::{Object, parse};
 
@@ -88,12 +88,12 @@ fn what_is_always_open_is_so_on_every_link() {
 #[test]
 fn staged_policies_end_nothing_yet() {
     let mut world = open_node();
-    assert!(!world.has_staged_policies() && world.with_staged().is_none());
+    assert!(!query::has_staged_policies(&world) && query::with_staged(&world).is_none());
     learn(&mut world, [object("StagedGlobalNetworkPolicy", "selector: is == 'host', types: [Ingress]")]);
-    assert!(world.has_staged_policies());
+    assert!(query::has_staged_policies(&world));
     assert_eq!(Forecast::new(&open_node(), &world, &connections()), Forecast::default());
-    let staged = world.with_staged().unwrap();
-    let ending = world.ending_connections(&staged, &connections());
+    let staged = query::with_staged(&world).unwrap();
+    let ending = query::ending_connections(&world, &staged, &connections());
     assert_eq!(ends(&ending), ["n1:8080 by StagedGlobalNetworkPolicy"]);
 }
 
@@ -106,7 +106,7 @@ fn connections_end_that_a_node_does_not_pass_on_any_more() {
         attach(1, 0, 5),
     ];
     learn(&mut before, facts);
-    let pod = before.endpoints().next().unwrap().endpoint.addresses[0];
+    let pod = before.workloads.endpoints().next().unwrap().endpoint.addresses[0];
     let living =
         Connection { protocol: 6, client: "192.0.2.7:50000".parse().unwrap(), server: (pod, 8080).into() };
     for (key, ends) in [("applyOnForward: false", 0), ("applyOnForward: true", 1)] {
@@ -115,7 +115,7 @@ fn connections_end_that_a_node_does_not_pass_on_any_more() {
             &mut after,
             [object("GlobalNetworkPolicy", &format!("selector: is == 'host', {key}, types: [Ingress]"))],
         );
-        assert_eq!(before.ending_connections(&after, &[living]).len(), ends, "{key}");
+        assert_eq!(query::ending_connections(&before, &after, &[living]).len(), ends, "{key}");
     }
 }
 
@@ -143,7 +143,7 @@ fn pods_are_judged_by_the_address_that_they_leave_with(link: &str, address: &str
         object("HostEndpoint", &format!("node: n2, {link}, profiles: [projectcalico-default-allow]")),
     ];
     learn(&mut before, facts);
-    let pod = before.endpoints().next().unwrap().endpoint.addresses[0];
+    let pod = before.workloads.endpoints().next().unwrap().endpoint.addresses[0];
     let server = format!("{address}:8080").parse().unwrap();
     let living = Connection { protocol: 6, client: (pod, 50_000).into(), server };
     for (denied, ends) in [("10.10.0.0/16", false), ("172.30.0.1/32", true)] {
@@ -179,7 +179,7 @@ fn a_pod_goes_on_to_call_its_own_node_by_every_link() {
         attach(1, 0, 5),
     ];
     learn(&mut before, facts);
-    let pod = before.endpoints().next().unwrap().endpoint.addresses[0];
+    let pod = before.workloads.endpoints().next().unwrap().endpoint.addresses[0];
     let living = ["198.51.100.1:8080", "198.51.100.2:8080"].map(|server| Connection {
         protocol: 6,
         client: (pod, 50_000).into(),
@@ -187,7 +187,7 @@ fn a_pod_goes_on_to_call_its_own_node_by_every_link() {
     });
     let mut after = before.clone();
     learn(&mut after, [object("GlobalNetworkPolicy", "types: [Egress]")]);
-    let ending = before.ending_connections(&after, &living);
+    let ending = query::ending_connections(&before, &after, &living);
     let called: Vec<String> = ending.iter().map(|it| it.to.address.to_string()).collect();
     assert_eq!(called, ["198.51.100.2"]);
 }

@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, Open, PolicyRow, Stage};
-use tartan_decide::{Choice, Scope, Update, Ways, World, lower};
+use tartan_decide::{Choice, Scope, Update, Ways, World, lower, query};
 use tartan_model::{Family, IfName, NetworkName, NodeId, ProtocolNumber};
 use tartan_objects::object::{Object, parse};
 
@@ -111,7 +111,7 @@ fn every_node_is_an_endpoint_where_calico_would_make_it_one() {
 #[test]
 fn older_nodes_are_named_where_they_lack_protections() {
     let mut world = cluster([Update::Node(id(3), Some(node(3, &[4])))]);
-    let network = world.networks().next().unwrap().clone();
+    let network = world.networks.iter().next().unwrap().clone();
     for (encryption, is_named) in [("required", true), ("off", false)] {
         let encryption = serde_json::from_value(encryption.into()).unwrap();
         let changed = tartan_objects::network::Network { encryption, policy: false, ..network.clone() };
@@ -225,7 +225,7 @@ fn explain(world: &World, from: &str, to: &str, (protocol, port): (u8, u16)) -> 
         icmp: None,
         http: None,
     };
-    world.explain(&asked, &NoWays).unwrap()
+    query::explain(world, &asked, &NoWays).unwrap()
 }
 
 #[test]

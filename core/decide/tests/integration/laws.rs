@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 use tartan_dataplane::{Element, ElementValue, Key, Route, RouteKind, Row};
-use tartan_decide::{Attached, Choice, Decision, PathState, Phase, Record, Scope, Update, World, lower};
+use tartan_decide::{
+    Attached, Choice, Decision, PathState, Phase, Record, Scope, Update, World, lower, query,
+};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NetworkName};
 use tartan_objects::network::Network;
 
@@ -18,7 +20,7 @@ fn everything(world: &World) -> BTreeMap<Scope, Decision> {
 
 /// Addresses of all endpoints of a world, in whatever network.
 fn given(world: &World) -> Vec<IpAddr> {
-    world.endpoints().flat_map(|attached| attached.endpoint.addresses.clone()).collect()
+    world.workloads.endpoints().flat_map(|attached| attached.endpoint.addresses.clone()).collect()
 }
 
 proptest! {
@@ -62,20 +64,20 @@ proptest! {
         for fact in facts {
             let _ = world.apply(fact);
             let Some(out) = way_out(&world) else { continue };
-            for one in world.endpoints() {
+            for one in world.workloads.endpoints() {
                 let open = |attached: &Attached| matches!(
                     world.decide(&Scope::Endpoint(attached.endpoint.key.clone())).choice,
                     Some(Choice::Endpoint(choice)) if choice.open
                 );
-                let Some(network) = world.network(&one.endpoint.network).filter(|_| open(one)) else { continue };
+                let Some(network) = world.networks.get(&one.endpoint.network).filter(|_| open(one)) else { continue };
                 // The store does not keep a network from taking what another's pods still have.
-                let disputed = |address: &IpAddr, of: &NetworkName| world.networks().any(|other| {
+                let disputed = |address: &IpAddr, of: &NetworkName| world.networks.iter().any(|other| {
                     other.name != *of && other.pools.iter().any(|pool| pool.cidr().contains(*address))
-                }) || world.blocks().any(|(name, block, _)| name != of && block.contains(*address));
+                }) || world.ipam.blocks().any(|(name, block, _)| name != of && block.contains(*address));
                 // Nor somebody from taking a block away, until it is claimed again.
                 let held = |address: &IpAddr, of: &NetworkName| {
-                    let pools = world.network(of).into_iter().flat_map(|network| &network.pools).map(|pool| pool.cidr());
-                    let blocks = world.blocks().filter(|(name, ..)| *name == of).map(|(_, block, _)| *block);
+                    let pools = world.networks.get(of).into_iter().flat_map(|network| &network.pools).map(|pool| pool.cidr());
+                    let blocks = world.ipam.blocks().filter(|(name, ..)| *name == of).map(|(_, block, _)| *block);
                     pools.chain(blocks).any(|range| range.contains(*address))
                 };
                 let undisputed = |one: &Attached| {
@@ -89,7 +91,7 @@ proptest! {
                     prop_assert_eq!(leaves(outside), network.masquerades(&Cidr::host(*from)));
                     prop_assert!(!leaves(group));
                     prop_assert!(network.masquerade_exempt.iter().all(|range| !leaves(range.first())));
-                    for other in world.endpoints().filter(|other| open(other)) {
+                    for other in world.workloads.endpoints().filter(|other| open(other)) {
                         for to in undisputed(other).iter().filter(|to| to.is_ipv4() == from.is_ipv4()) {
                             let same = other.endpoint.network == one.endpoint.network;
                             prop_assert_eq!(has(&out.cross_network, *from, *to), !same, "{} {}", from, to);
@@ -118,7 +120,7 @@ proptest! {
         for fact in facts {
             let is_attach = matches!(fact, Update::Attach(_));
             let added = world.apply(fact).is_ok() && is_attach;
-            prop_assert!(world.in_sync() || !added);
+            prop_assert!(world.local.in_sync() || !added);
         }
     }
 
@@ -172,10 +174,10 @@ proptest! {
         let mut second = world();
         facts.iter().for_each(|fact| { let _ = second.apply(fact.clone()); });
         [&mut first, &mut second].into_iter().for_each(|world| { world.finish_batch(); });
-        prop_assert_eq!(first.remote_endpoints().collect::<Vec<_>>(), second.remote_endpoints().collect::<Vec<_>>());
-        prop_assert!(first.policies().eq(second.policies()) && first.pods().eq(second.pods()));
-        prop_assert!(first.namespaces().eq(second.namespaces()));
-        prop_assert!(first.service_accounts().eq(second.service_accounts()));
+        prop_assert_eq!(first.workloads.remote_endpoints(&first.networks, &first.ipam).collect::<Vec<_>>(), second.workloads.remote_endpoints(&second.networks, &second.ipam).collect::<Vec<_>>());
+        prop_assert!(first.policy.policies().eq(second.policy.policies()) && first.workloads.pods().eq(second.workloads.pods()));
+        prop_assert!(first.workloads.namespaces().eq(second.workloads.namespaces()));
+        prop_assert!(first.workloads.service_accounts().eq(second.workloads.service_accounts()));
         prop_assert_eq!(everything(&first), everything(&second));
     }
 
@@ -186,16 +188,16 @@ proptest! {
         let mut world = world();
         for fact in facts {
             let _ = world.apply(fact);
-            for remote in world.remote_endpoints() {
+            for remote in world.workloads.remote_endpoints(&world.networks, &world.ipam) {
                 prop_assert!(remote.node != id(THIS) && !remote.addresses.is_empty());
-                if world.network(remote.network).is_some_and(Network::is_segment) {
-                    let own = world.endpoints().filter(|attached| attached.phase != Phase::Leaving);
+                if world.networks.get(remote.network).is_some_and(Network::is_segment) {
+                    let own = world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving);
                     let taken = own.flat_map(|own| &own.endpoint.addresses).any(|own| remote.addresses.contains(own));
                     prop_assert!(!taken, "{remote:?}");
                     continue;
                 }
                 for address in &remote.addresses {
-                    let mut blocks = world.blocks();
+                    let mut blocks = world.ipam.blocks();
                     let is_its = blocks.any(|(network, block, owner)|
                         network == remote.network && *owner == remote.node && block.contains(*address));
                     prop_assert!(is_its, "{} of {}", address, remote.node);
@@ -220,15 +222,15 @@ proptest! {
             }
         }
         for n in 0..6 {
-            let attached = world.endpoint(&key(n)).filter(|attached| attached.phase != Phase::Leaving);
+            let attached = world.workloads.endpoint(&key(n)).filter(|attached| attached.phase != Phase::Leaving);
             let shown = attached.filter(|attached| {
                 let container = attached.endpoint.container.as_ref();
-                world.network(&attached.endpoint.network).is_some_and(|network| match container {
+                world.networks.get(&attached.endpoint.network).is_some_and(|network| match container {
                     Some(container) => !(container.awaits_labels && network.policy),
                     None => network.policy,
                 })
             });
-            let addresses = world.published(&key(n)).map(|published| &published.addresses);
+            let addresses = world.workloads.published(&key(n)).map(|published| &published.addresses);
             prop_assert_eq!(addresses, shown.map(|attached| &attached.endpoint.addresses));
         }
     }
@@ -248,11 +250,11 @@ proptest! {
             if let Ok(learned) = first.apply(fact.clone()) {
                 records.extend(learned.records);
                 // The cluster tells again of loans that were granted.
-                let is_refused = matches!(&fact, Update::Lend(loan) if !first.is_lent(loan));
+                let is_refused = matches!(&fact, Update::Lend(loan) if !first.ipam.is_lent(loan));
                 if durable && !is_refused { told.push(fact); }
             }
         }
-        let leaving = first.endpoints().filter(|attached| attached.phase == Phase::Leaving).count();
+        let leaving = first.workloads.endpoints().filter(|attached| attached.phase == Phase::Leaving).count();
         prop_assume!(leaving == 0);
         let mut second = world();
         restored(&records).into_iter().chain(told).for_each(|fact| { let _ = second.apply(fact); });
@@ -275,9 +277,9 @@ proptest! {
         for fact in facts {
             let _ = world.apply(fact);
             for claim in everything(&world).into_values().flat_map(|decision| decision.claims) {
-                let mut pools = world.network(&claim.network).unwrap().pools.iter();
-                let allowed = pools.any(|pool| pool.serves(&claim.block, world.name()));
-                let lived_in = world.used(&claim.network, &claim.block).unwrap_or(0) > 0;
+                let mut pools = world.networks.get(&claim.network).unwrap().pools.iter();
+                let allowed = pools.any(|pool| pool.serves(&claim.block, world.local.name()));
+                let lived_in = world.ipam.used(&claim.network, &claim.block).unwrap_or(0) > 0;
                 prop_assert!(allowed || lived_in, "{claim:?}");
             }
         }
@@ -289,10 +291,10 @@ proptest! {
         for fact in facts {
             let attached = match &fact { Update::Attach(attach) => Some(attach.key.clone()), _ => None };
             let added = world.apply(fact).is_ok();
-            let Some(attached) = attached.filter(|_| added).and_then(|key| world.endpoint(&key)) else { continue };
-            let pools = &world.network(&attached.endpoint.network).unwrap().pools;
+            let Some(attached) = attached.filter(|_| added).and_then(|key| world.workloads.endpoint(&key)) else { continue };
+            let pools = &world.networks.get(&attached.endpoint.network).unwrap().pools;
             for block in &attached.endpoint.blocks {
-                prop_assert!(pools.iter().any(|pool| pool.serves(block, world.name())), "{block}");
+                prop_assert!(pools.iter().any(|pool| pool.serves(block, world.local.name())), "{block}");
             }
         }
     }
@@ -305,7 +307,7 @@ proptest! {
         let _ = world.apply(Update::Uplink(Ok(uplink(&[4], 1500))));
         let _ = world.apply(Update::Network(name(1), None));
         let _ = world.apply(Update::Network(name(0), Some(networks(0, 0, "attachment: routed"))));
-        let blocks: Vec<_> = world.blocks().map(|(network, block, _)| (network.clone(), *block)).collect();
+        let blocks: Vec<_> = world.ipam.blocks().map(|(network, block, _)| (network.clone(), *block)).collect();
         let _ = world.apply(Update::Left);
         let _ = world.apply(Update::Block(name(0), block(0, 4, n), None));
         let _ = world.apply(Update::Block(name(0), block(0, 4, n), Some(id(THIS))));
@@ -313,7 +315,7 @@ proptest! {
         // The store is wiped.
         for (network, block) in blocks { let _ = world.apply(Update::Block(network, block, None)); }
         let _ = world.apply(Update::Block(name(0), block(0, 4, n), other.then(|| id(3))));
-        let lived_in = |claim: &tartan_decide::Claim| world.used(&claim.network, &claim.block).unwrap_or(0) > 0;
+        let lived_in = |claim: &tartan_decide::Claim| world.ipam.used(&claim.network, &claim.block).unwrap_or(0) > 0;
         let claims = world.decide(&Scope::Network(name(0))).claims;
         let claimed: Vec<_> = claims.iter().filter(|claim| !lived_in(claim)).map(|claim| claim.block).collect();
         if other {
@@ -331,7 +333,7 @@ proptest! {
             let _ = world.apply(fact);
             let returns: Vec<_> = everything(&world).into_values().flat_map(|decision| decision.returns).collect();
             for (network, block) in returns {
-                prop_assert_eq!(world.used(&network, &block).unwrap_or(0), 0);
+                prop_assert_eq!(world.ipam.used(&network, &block).unwrap_or(0), 0);
                 let mut after = world.clone();
                 let _ = after.apply(Update::Returning(network.clone(), block));
                 // Whom the store told of first stays the owner.
@@ -339,9 +341,9 @@ proptest! {
                 let _ = quicker.apply(Update::Block(network.clone(), block, Some(id(4))));
                 let told = quicker.clone();
                 let _ = quicker.apply(Update::Returned(network.clone(), block));
-                prop_assert!(quicker.blocks().eq(told.blocks()), "{block} is forgotten");
+                prop_assert!(quicker.ipam.blocks().eq(told.ipam.blocks()), "{block} is forgotten");
                 let _ = after.apply(Update::Returned(network.clone(), block));
-                prop_assert!(after.blocks().all(|(of, known, _)| (of, *known) != (&network, block)));
+                prop_assert!(after.ipam.blocks().all(|(of, known, _)| (of, *known) != (&network, block)));
                 let claims = after.decide(&Scope::Network(network.clone())).claims;
                 prop_assert!(claims.iter().all(|claim| claim.block != block), "{block} is claimed again");
             }
@@ -369,7 +371,7 @@ proptest! {
         let mut world = world();
         let marked = facts.contains(&Update::MarksAddresses);
         facts.into_iter().for_each(|fact| { let _ = world.apply(fact); });
-        let (rows, _) = world.wanted();
+        let (rows, _) = query::desired_state(&world);
         for row in rows.iter() {
             // All that stands on links of others are routes by peers, and own addresses and what they need, where they can be told.
             let by_peer = matches!(row, Row::Route(Route { kind: RouteKind::Via { .. }, .. }));

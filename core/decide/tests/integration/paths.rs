@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Party};
 use tartan_api::verb::{PeerRow, RouteRow};
-use tartan_decide::{Probed, Scope, Seal, Update, Ways, World};
+use tartan_decide::{Probed, Scope, Seal, Update, Ways, World, query};
 use tartan_model::{
     AttachmentKey, Cidr, Cipher, Family, Mtu, NetworkName, NoUplink, Node, NodeId, Path, PathFault,
     ProtocolNumber, PublicKey, SleeveEnd, Uplink,
@@ -78,7 +78,7 @@ const DUAL: &str = "pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]
 
 /// The wanted rows of these tables, as text.
 fn rows(world: &World, tables: &[&str]) -> Vec<String> {
-    let (rows, _) = world.wanted();
+    let (rows, _) = query::desired_state(world);
     let texts = rows.iter().map(ToString::to_string);
     texts.filter(|text| tables.iter().any(|table| text.starts_with(table))).collect()
 }
@@ -88,7 +88,7 @@ fn routes_to_peers(world: &World) -> Vec<String> {
 }
 
 fn peer_row(world: &World, name: &str) -> PeerRow {
-    let rows = world.report_peers(|_| None, |_| Probed::default());
+    let rows = query::report_peers(world, |_| None, |_| Probed::default());
     rows.into_iter().find(|row| row.node.to_string() == name).unwrap()
 }
 
@@ -217,7 +217,7 @@ fn two_nodes_with_one_public_address_are_not_told_apart() {
 fn a_missing_uplink_is_named() {
     let mut world = world(&["172.30.0.1/16"], "", &[]);
     world.apply(Update::Uplink(Err(NoUplink::Absent("nope".parse().unwrap())))).unwrap();
-    let (_, notes) = world.wanted();
+    let (_, notes) = query::desired_state(&world);
     assert_eq!(
         notes,
         ["no uplink: there is no interface nope; bring it up or name another one: interface = …"]
@@ -236,11 +236,11 @@ fn a_family_whose_pool_went_is_carried_as_long_as_this_node_has_a_block_of_it() 
             let others = format!("paths: [{path}], attachment: routed");
             let own = ["172.30.0.1/16", "fd00:30::1/64"];
             let mut world = world(&own, &format!("{DUAL}, {others}"), &peers);
-            let before = (stands(&world), world.pod_mtu(world.networks().next().unwrap()));
+            let before = (stands(&world), query::pod_mtu(&world, world.networks.iter().next().unwrap()));
             assert!(before.0.iter().any(|row| row.starts_with("route") && row.contains(gone)), "{before:?}");
             let network = network(&format!("pools: [{{cidr: \"{left}\"}}], {others}"));
             world.apply(Update::Network(network.name.clone(), Some(network.clone()))).unwrap();
-            assert_eq!((stands(&world), world.pod_mtu(&network)), before, "{path}: {gone}");
+            assert_eq!((stands(&world), query::pod_mtu(&world, &network)), before, "{path}: {gone}");
             world.apply(Update::Block(network.name.clone(), block.parse().unwrap(), None)).unwrap();
             let after = stands(&world);
             assert!(!after.iter().any(|row| row.contains(gone)), "{after:?}");
@@ -271,7 +271,7 @@ fn packets_take_the_sleeve_while_vxlan_loses_them() {
     let routes = |world: &World| rows(world, &["route 10.244.2."]);
     assert_eq!(routes(&world), [by_vxlan]);
     set_fault(&mut world, Path::Vxlan, Some(PathFault::NoAnswer));
-    assert!(world.sleeve_setup().unwrap().peers[&id(2)].is_fallback);
+    assert!(query::sleeve_setup(&world).unwrap().peers[&id(2)].is_fallback);
     let by_sleeve = "route 10.244.2.0/24 dev tartan-sl src 10.244.1.0";
     assert_eq!(routes(&world), [by_sleeve, &format!("{by_vxlan} metric 8411")]);
     assert_eq!(rows(&world, &["fdb"]).len(), 1, "VXLAN is ready for probes, and for the way back");
@@ -307,8 +307,8 @@ fn each_path_that_is_tried_has_a_route_of_its_own() {
     assert_eq!(routes.len(), 3, "{routes:?}");
     assert!(routes[1].contains("dev eth0") && routes[2].contains("dev tartan.1"), "{routes:?}");
     let targets: Vec<_> = {
-        let peer = world.node(&id(2)).unwrap();
-        let targets = world.probe_targets(peer, &world.decide(&Scope::Peer(id(2)))).into_iter();
+        let peer = world.peers.get(&id(2)).unwrap();
+        let targets = query::probe_targets(&world, peer, &world.decide(&Scope::Peer(id(2)))).into_iter();
         targets.map(|target| (target.path, target.device.map(|device| device.to_string()))).collect()
     };
     let by = |device: &str| Some(device.to_owned());
@@ -319,7 +319,8 @@ fn each_path_that_is_tried_has_a_route_of_its_own() {
 #[test]
 fn probes_are_no_larger_than_the_packets_of_pods() {
     let world = with_sleeve("paths: [vxlan], mtu: 1250");
-    let targets = world.probe_targets(world.node(&id(2)).unwrap(), &world.decide(&Scope::Peer(id(2))));
+    let targets =
+        query::probe_targets(&world, world.peers.get(&id(2)).unwrap(), &world.decide(&Scope::Peer(id(2))));
     assert_eq!(targets.iter().map(|target| u32::from(target.full)).collect::<Vec<_>>(), [1250]);
 }
 
@@ -349,12 +350,12 @@ fn encrypted_packets_take_vxlan_where_kernels_encrypt_it_and_else_the_sleeve() {
     assert_eq!(row(&world), (Path::Vxlan, false, None, no_keys), "plain packets are dropped there");
     let why = Some("wrong password".to_owned());
     world.apply(Update::Seal(id(2), Some(Seal { no_keys: why, ..Seal::default() }))).unwrap();
-    assert_eq!(world.missing_keys(&id(2)).unwrap().to_string(), "no keys with n2: wrong password");
+    assert_eq!(query::missing_keys(&world, &id(2)).unwrap().to_string(), "no keys with n2: wrong password");
     let cipher = Some(Cipher::Aes256Gcm);
     let sealed = Seal { sleeve: cipher, vxlan: cipher, ..Seal::default() };
     world.apply(Update::Seal(id(2), Some(sealed.clone()))).unwrap();
     assert_eq!(row(&world), (Path::Vxlan, true, cipher, vec![direct()]));
-    assert_eq!(world.missing_keys(&id(2)), None);
+    assert_eq!(query::missing_keys(&world, &id(2)), None);
     // ESP is no UDP, and many firewalls do not let it pass.
     set_fault(&mut world, Path::Vxlan, Some(PathFault::NoAnswer));
     assert_eq!(row(&world), (Path::Sleeve, true, cipher, vec![direct(), "PathNotAnswering".into()]));
@@ -364,7 +365,7 @@ fn encrypted_packets_take_vxlan_where_kernels_encrypt_it_and_else_the_sleeve() {
     let no_ipsec = Some("n2 has no ESP".to_owned());
     world.apply(Update::Seal(id(2), Some(Seal { vxlan: None, no_ipsec, ..sealed }))).unwrap();
     assert_eq!(row(&world), (Path::Sleeve, true, cipher, vec![direct(), "NoIpsec".into()]));
-    assert_eq!(world.pod_mtu(world.networks().next().unwrap()).map(u32::from), Some(1416));
+    assert_eq!(query::pod_mtu(&world, world.networks.iter().next().unwrap()).map(u32::from), Some(1416));
 }
 
 #[test]
@@ -394,7 +395,7 @@ fn packets_stay_encrypted_until_both_nodes_have_given_their_keys_up() {
         };
         assert_eq!(way(&world), (Some(Path::Sleeve), true, Some(1434)), "{paths}");
         assert_eq!(rows(&world, &["element inet encrypted_vnis"]), [""; 0], "this node refuses nothing");
-        let setup = world.sleeve_setup().expect("keys are in use");
+        let setup = query::sleeve_setup(&world).expect("keys are in use");
         assert!(setup.peers[&id(2)].is_on_vxlan, "the peer waits for this node's kernel");
 
         world.apply(Update::Seal(id(2), None)).unwrap();
@@ -431,7 +432,7 @@ fn a_peer_that_cannot_encrypt_is_reached_as_before_unless_encryption_is_required
 
 #[test]
 fn the_sleeve_knows_where_peers_are_and_what_they_have() {
-    let setup = |world: &World| serde_json::to_value(world.sleeve_setup()).unwrap();
+    let setup = |world: &World| serde_json::to_value(query::sleeve_setup(world)).unwrap();
     let key = "07".repeat(32);
     let of_peer = |address: &str, is_behind_nat: bool, ipsec_from: Option<&str>| {
         serde_json::json!({"address": address, "is_behind_nat": is_behind_nat, "key": key,
@@ -492,7 +493,7 @@ fn an_explanation_says_how_packets_go_and_where_they_are_lost() {
         let (source, destination, protocol) = (party(from), party(to), ProtocolNumber(6));
         let (port, family, source_port, icmp, http) = (80, None, None, None, None);
         let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
-        world.explain(&asked, &ways).unwrap()
+        query::explain(world, &asked, &ways).unwrap()
     };
     let (own, peers) = (["172.30.0.1/16"], [node(2, &["172.30.0.2/16"])]);
     let mut calico = world(&own, "preset: calico, pools: [{cidr: 10.244.0.0/16, blockSize: 24}]", &peers);

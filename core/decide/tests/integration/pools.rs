@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
 use tartan_decide::{
     AddressRequest, Attach, Choice, EgressRules, PoolBlocks, Refused, Reservation, Scope, Update, World,
+    query,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, NetworkName, Node, NodeId, Path, Uplink,
@@ -127,7 +128,7 @@ fn ask(world: &mut World, pod: &str, ips: &[&str]) -> Result<String, Refused> {
         ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
         only_ips: false,
     };
-    match world.admits_pod(&request) {
+    match query::admits_pod(world, &request) {
         Err(Refused::NoAddress { reason: None, .. }) => {
             world.apply(Update::Waiting([request.clone()].into())).unwrap();
             settle(world);
@@ -153,12 +154,12 @@ fn ask(world: &mut World, pod: &str, ips: &[&str]) -> Result<String, Refused> {
     }))?;
     world.apply(Update::Waiting(BTreeSet::new())).unwrap();
     settle(world);
-    let addresses = &world.endpoint(&key(pod)).unwrap().endpoint.addresses;
+    let addresses = &world.workloads.endpoint(&key(pod)).unwrap().endpoint.addresses;
     Ok(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
 }
 
 fn blocks(world: &World) -> Vec<String> {
-    world.blocks_of(&default(), &id(1)).map(|block| block.to_string()).collect()
+    world.ipam.blocks_of(&default(), &id(1)).map(|block| block.to_string()).collect()
 }
 
 fn cidr(text: &str) -> Cidr {
@@ -205,7 +206,7 @@ fn a_node_gets_blocks_only_of_pools_that_are_open_to_it() {
 fn free_blocks_are_those_that_any_node_may_claim() {
     let counts = |world: &World| -> Vec<String> {
         let count = |it: PoolBlocks| format!("{}: {} of {}", it.pool, it.free, it.blocks);
-        world.pool_blocks().into_iter().map(count).collect()
+        query::pool_blocks(world).into_iter().map(count).collect()
     };
     let mut world = world();
     assert_eq!(counts(&world), ["10.244.0.0/16: 1023 of 1024"]);
@@ -237,7 +238,7 @@ fn a_pool_for_some_pods_has_a_block_as_long_as_one_of_them_lives() {
     apply(&mut world, "a", "cidr: 10.8.0.0/16, namespaceSelector: team == 'a'");
     assert_eq!(blocks(&world), [""; 0], "nobody knows which pods will come");
     assert!(world.decide(&Scope::Network(default())).conditions.is_empty());
-    assert_eq!(world.admits(&default()), Ok(()));
+    assert_eq!(query::admits(&world, &default()), Ok(()));
     assert_eq!(add(&mut world, "a").unwrap(), "10.7.0.2");
     describe(&mut world, "Namespace", "default", "labels: {team: a}");
     assert_eq!(add(&mut world, "b").unwrap(), "10.8.0.2");
@@ -345,7 +346,7 @@ fn routers_outside_do_not_learn_what_a_pool_hides() {
     apply(&mut world, "b", "cidr: 10.8.0.0/16");
     let router = "preset: calico, bgp: {peers: [{address: 192.0.2.1, asNumber: 65000}]}";
     world.apply(update("ClusterNetwork", "default", router)).unwrap();
-    let peers = world.bgp_peers();
+    let peers = query::bgp_peers(&world);
     let [router, node]: [IpAddr; 2] = ["192.0.2.1", "172.30.0.2"].map(|address| address.parse().unwrap());
     let rule = Rule { cidr: Some((CidrOperator::In, cidr("10.7.0.0/16"))), ..Rule::new(Action::Reject) };
     assert_eq!(peers[&router].config.export, [Filter { rules: vec![rule] }]);
@@ -356,7 +357,7 @@ fn routers_outside_do_not_learn_what_a_pool_hides() {
 fn namespaces_that_no_ip_pool_is_for_are_told_of() {
     let mut world = world();
     let codes = |world: &World| -> Vec<&str> {
-        world.bgp_warnings(|_| true).iter().map(|warning| warning.code()).collect()
+        query::bgp_warnings(world, |_| true).iter().map(|warning| warning.code()).collect()
     };
     assert_eq!(codes(&world), [""; 0]);
     apply(&mut world, "a", "cidr: 10.7.0.0/16, namespaceSelector: team == 'a'");
@@ -372,13 +373,14 @@ fn of_ip_pools_that_overlap_the_first_is_used() {
     let mut world = world();
     apply(&mut world, "a", "cidr: 10.7.0.0/16");
     let Object::IpPool(second) = object("IPPool", "b", "cidr: 10.7.8.0/24") else { panic!() };
-    let conflict =
-        |world: &World| world.conflicts(&[], std::slice::from_ref(&second)).map(|(_, it)| it.to_string());
+    let conflict = |world: &World| {
+        query::conflicts(world, &[], std::slice::from_ref(&second)).map(|(_, it)| it.to_string())
+    };
     let reason =
         "IPPools a (10.7.0.0/16, test:1) and b (10.7.8.0/24, test:1) overlap; give each a range of its own";
     assert_eq!(conflict(&world).as_deref(), Some(reason));
     apply(&mut world, "b", "cidr: 10.7.8.0/24");
-    let network = world.network(&default()).unwrap();
+    let network = world.networks.get(&default()).unwrap();
     assert_eq!(network.pools.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.7.0.0/16"]);
     let notes = world.decide(&Scope::Node).conditions;
     let notes: Vec<String> = notes.iter().map(ToString::to_string).collect();
@@ -392,7 +394,7 @@ fn an_ip_pool_may_not_take_what_another_network_has() {
     let mut world = world();
     world.apply(update("ClusterNetwork", "red", "pools: [{cidr: 10.9.0.0/16}], vxlan: {vni: 7}")).unwrap();
     let Object::IpPool(pool) = object("IPPool", "a", "cidr: 10.0.0.0/8") else { panic!() };
-    let (network, conflict) = world.conflicts(&[], &[pool]).unwrap();
+    let (network, conflict) = query::conflicts(&world, &[], &[pool]).unwrap();
     assert_eq!(network, default());
     assert!(conflict.to_string().contains("overlaps pool 10.9.0.0/16 of network red"), "{conflict}");
 }
@@ -431,12 +433,12 @@ fn a_released_address_rests_before_another_pod_gets_it() {
     let mut world = world();
     world.apply(update("IPAMConfiguration", "default", "ipCooldownSeconds: 60")).unwrap();
     apply(&mut world, "pods", NARROW);
-    assert_eq!(world.rest(&default()).as_secs(), 60);
+    assert_eq!(world.networks.cooldown(&default()).as_secs(), 60);
     assert_eq!(add(&mut world, "a").unwrap(), "10.7.0.2");
     world.apply(Update::Shut(key("a"))).unwrap();
     settle(&mut world);
     assert_eq!(add(&mut world, "b").unwrap(), "10.7.0.6");
-    let resting = world.resting().first().unwrap().clone();
+    let resting = world.ipam.resting().first().unwrap().clone();
     assert_eq!(resting.2.to_string(), "10.7.0.2");
     world.apply(Update::Rested(resting)).unwrap();
     settle(&mut world);
@@ -444,7 +446,7 @@ fn a_released_address_rests_before_another_pod_gets_it() {
     // A pod that comes again may ask for the address that it had.
     world.apply(Update::Shut(key("c"))).unwrap();
     assert_eq!(ask(&mut world, "c", &["10.7.0.2"]).unwrap(), "10.7.0.2");
-    assert!(world.resting().is_empty());
+    assert!(world.ipam.resting().is_empty());
 }
 
 /// The agent restores an interface if it could not record that it is gone.
@@ -454,10 +456,10 @@ fn the_address_of_a_restored_interface_does_not_rest() {
     world.apply(update("IPAMConfiguration", "default", "ipCooldownSeconds: 60")).unwrap();
     apply(&mut world, "pods", NARROW);
     assert_eq!(add(&mut world, "a").unwrap(), "10.7.0.2");
-    let endpoint = world.endpoint(&key("a")).unwrap().endpoint.clone();
+    let endpoint = world.workloads.endpoint(&key("a")).unwrap().endpoint.clone();
     world.apply(Update::Shut(key("a"))).unwrap();
     world.apply(Update::Restored(endpoint)).unwrap();
-    assert!(world.resting().is_empty());
+    assert!(world.ipam.resting().is_empty());
     assert!(ask(&mut world, "b", &["10.7.0.2"]).is_err());
 }
 

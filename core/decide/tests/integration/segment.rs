@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tartan_decide::query::added;
 use tartan_decide::{
     AddressRequest, Attach, Choice, Loan, Probed, Refused, Reservation, Scope, SleevePeer, Update, World,
-    added,
+    query,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, Node, NodeId, Path, PathFault, PublicKey, SleeveEnd,
@@ -120,7 +121,7 @@ fn attach(world: &mut World, pod: &str, ips: &[&str]) -> Result<(), Refused> {
 
 /// The wanted rows of these tables, as text.
 fn rows(world: &World, tables: &[&str]) -> Vec<String> {
-    let (rows, _) = world.wanted();
+    let (rows, _) = query::desired_state(world);
     let texts = rows.iter().map(ToString::to_string);
     texts.filter(|text| tables.iter().any(|table| text.starts_with(table))).collect()
 }
@@ -132,12 +133,12 @@ fn set_fault(world: &mut World, n: u8, path: Path) {
 
 /// The path to n2.
 fn path(world: &World) -> Option<Path> {
-    let rows = world.report_peers(|_| None, |_| Probed::default());
+    let rows = query::report_peers(world, |_| None, |_| Probed::default());
     rows.into_iter().find(|row| row.node.as_str() == "n2").unwrap().path
 }
 
 fn sleeve_peer(world: &World) -> SleevePeer {
-    world.sleeve_setup().unwrap().peers.remove(&id(2)).unwrap()
+    query::sleeve_setup(world).unwrap().peers.remove(&id(2)).unwrap()
 }
 
 #[test]
@@ -180,7 +181,8 @@ fn pods_of_all_nodes_are_behind_ports_of_one_bridge() {
             "route 10.32.2.0/24 dev tartan0 src 10.32.1.0",
         ]
     );
-    let stations: Vec<_> = world.stations().map(|it| (it.mac, it.pod.map(ToString::to_string))).collect();
+    let stations: Vec<_> =
+        query::stations(&world).map(|it| (it.mac, it.pod.map(ToString::to_string))).collect();
     let of_node = |n: u8| (Mac::of_node(&id(n)), None::<String>);
     assert_eq!(stations, [of_node(2), of_node(1), (WEB, Some("default/web".to_owned()))]);
 }
@@ -206,7 +208,7 @@ fn frames_take_the_sleeve_while_vxlan_loses_them_and_then_other_nodes() {
     assert_eq!(known.macs, [WEB, Mac::of_node(&id(2))]);
     assert!(known.may_relay && !known.gets_floods);
     set_fault(&mut world, 2, Path::Vxlan);
-    assert!(sleeve_peer(&world).gets_floods && world.sleeve_setup().unwrap().has_segment);
+    assert!(sleeve_peer(&world).gets_floods && query::sleeve_setup(&world).unwrap().has_segment);
     assert_eq!(
         rows(&world, &["fdb", "portmac", "flood", "route 10.32.2."]),
         [
@@ -218,7 +220,7 @@ fn frames_take_the_sleeve_while_vxlan_loses_them_and_then_other_nodes() {
         ]
     );
     [Path::Sleeve, Path::Relay].into_iter().for_each(|path| set_fault(&mut world, 2, path));
-    assert_eq!(world.unreachable_peers(), [id(2)]);
+    assert_eq!(world.peers.unreachable(), [id(2)]);
     assert_eq!(path(&world), Some(Path::Vxlan), "the best of those that are lost");
     let learned = world.apply(Update::Node(id(3), Some(node(3)))).unwrap();
     assert!(learned.dirty.contains(&Scope::Peer(id(2))));
@@ -237,7 +239,7 @@ fn the_others_are_told_whom_this_node_does_not_reach() {
     set_fault(&mut world, 3, Path::Sleeve);
     let published = |world: &World| world.decide(&Scope::Node).publish.unwrap().unreachable;
     assert_eq!(published(&world), Some(Vec::new()));
-    let learned = world.apply(Update::Unreachable(world.unreachable_peers())).unwrap();
+    let learned = world.apply(Update::Unreachable(world.peers.unreachable())).unwrap();
     assert!(learned.dirty.contains(&Scope::Node));
     assert_eq!(published(&world), Some(vec![id(3)]));
     world.apply(Update::Sleeve(None)).unwrap();
@@ -261,16 +263,17 @@ fn a_pod_is_where_it_was_added_last() {
     let dirty = publish(&mut world, 3, "web", ("10.32.2.5", WEB, 6));
     assert!([2, 3].iter().all(|n| dirty.contains(&Scope::Peer(id(*n)))), "{dirty:?}");
     assert_eq!(at(&world), behind(3));
-    let remote: Vec<NodeId> = world.remote_endpoints().map(|remote| remote.node).collect();
+    let remote: Vec<NodeId> =
+        world.workloads.remote_endpoints(&world.networks, &world.ipam).map(|remote| remote.node).collect();
     assert_eq!(remote, [id(3)], "policies see it there, although the block is n2's");
     // Its clock may be behind.
     attach(&mut world, "other", &["10.32.1.9"]).unwrap();
-    let since_ms = world.endpoint(&key("other")).unwrap().endpoint.since_ms;
+    let since_ms = world.workloads.endpoint(&key("other")).unwrap().endpoint.since_ms;
     assert_eq!(since_ms, 1000);
     world.apply(Update::Shut(key("other"))).unwrap();
     publish(&mut world, 3, "other", ("10.32.1.9", WEB, 5000));
     attach(&mut world, "other", &["10.32.1.9"]).unwrap();
-    assert_eq!(world.endpoint(&key("other")).unwrap().endpoint.since_ms, 5001);
+    assert_eq!(world.workloads.endpoint(&key("other")).unwrap().endpoint.since_ms, 5001);
 }
 
 #[test]
@@ -309,7 +312,7 @@ fn a_pod_brings_its_address_to_another_node() {
     let mut world = world(2, "");
     let (asked, loan) = (request("10.32.2.5"), loan("10.32.2.5"));
     let loans = |world: &World| world.decide(&Scope::Network("default".parse().unwrap())).loans;
-    let refused = world.admits_pod(&asked).unwrap_err();
+    let refused = query::admits_pod(&world, &asked).unwrap_err();
     assert!(refused.is_temporary());
     assert_eq!(
         refused.to_string(),
@@ -321,16 +324,17 @@ fn a_pod_brings_its_address_to_another_node() {
     assert_eq!(loans(&world), std::slice::from_ref(&loan));
     assert!(world.decide(&Scope::Network("default".parse().unwrap())).claims.is_empty());
     world.apply(Update::Borrowed(loan.clone())).unwrap();
-    assert_eq!((loans(&world), world.admits_pod(&asked)), (vec![], Ok(())));
+    assert_eq!((loans(&world), query::admits_pod(&world, &asked)), (vec![], Ok(())));
     attach(&mut world, "web", &["10.32.2.5"]).unwrap();
-    let addresses: Vec<IpAddr> = world.endpoints().flat_map(|it| it.endpoint.addresses.clone()).collect();
+    let addresses: Vec<IpAddr> =
+        world.workloads.endpoints().flat_map(|it| it.endpoint.addresses.clone()).collect();
     assert_eq!(addresses, [loan.address]);
     // It counts for one pod, and only as long as one waits.
     world.apply(Update::Shut(key("web"))).unwrap();
     assert_eq!(loans(&world), std::slice::from_ref(&loan));
     world.apply(Update::Borrowed(loan.clone())).unwrap();
     world.apply(Update::Waiting(BTreeSet::new())).unwrap();
-    assert!(matches!(world.admits_pod(&asked), Err(Refused::NotLent { .. })));
+    assert!(matches!(query::admits_pod(&world, &asked), Err(Refused::NotLent { .. })));
 }
 
 #[test]
@@ -352,15 +356,15 @@ fn an_address_is_lent_if_nobody_has_it() {
     attach(&mut world, "web", &["10.32.1.7"]).unwrap();
     let is_lent = |world: &mut World, address: &str| {
         world.apply(Update::Lend(loan(address))).unwrap();
-        world.is_lent(&loan(address))
+        world.ipam.is_lent(&loan(address))
     };
     let answers = ["10.32.1.7", "10.32.1.8", "10.32.1.0", "10.32.2.8"].map(|it| is_lent(&mut world, it));
     assert_eq!(answers, [false, true, false, false], "in use, free, the node's own, another node's");
     assert!(matches!(attach(&mut world, "db", &["10.32.1.8"]), Err(Refused::NotFree(_))));
-    let refused = world.admits_pod(&request("10.32.1.8")).unwrap_err();
+    let refused = query::admits_pod(&world, &request("10.32.1.8")).unwrap_err();
     assert!(refused.is_temporary(), "the pod may be on its way home: {refused}");
     world.apply(Update::Unlend(loan("10.32.1.8"))).unwrap();
-    assert_eq!(world.admits_pod(&request("10.32.1.8")), Ok(()));
+    assert_eq!(query::admits_pod(&world, &request("10.32.1.8")), Ok(()));
     attach(&mut world, "db", &["10.32.1.8"]).unwrap();
 }
 
@@ -403,12 +407,12 @@ fn open_vswitch_sends_to_whom_the_kernel_would() {
     assert_eq!(rows(&world, &["fdb", "flood"]), [""; 0]);
     let port = "link tartan.1 veth mac 02:01:01:01:01:01 mtu 1416 master tartan0 segment up";
     assert_eq!(rows(&world, &["link tartan.1"]), [port]);
-    let setup = world.datapath().unwrap();
+    let setup = query::datapath(&world).unwrap();
     let [n2, n3]: [IpAddr; 2] = ["172.30.0.2", "172.30.0.3"].map(|it| it.parse().unwrap());
     let stations = [(WEB, n2), (Mac::of_node(&id(2)), n2), (Mac::of_node(&id(3)), n3)];
     assert_eq!(setup.stations, BTreeMap::from(stations));
     assert_eq!((setup.floods, setup.link.as_str()), (BTreeSet::from([n2]), "tartan.1"));
-    assert_eq!(self::world(2, "").datapath(), None);
+    assert_eq!(query::datapath(&self::world(2, "")), None);
 }
 
 #[test]
@@ -416,7 +420,7 @@ fn there_is_one_segment_and_each_port_has_one_driver() {
     let world = world(1, "");
     let conflict = |spec: &str| {
         let other = network("other", &format!("pools: [{{cidr: 10.90.0.0/16}}], {spec}"));
-        world.conflicts(&[other], &[]).map(|(_, conflict)| conflict.to_string())
+        query::conflicts(&world, &[other], &[]).map(|(_, conflict)| conflict.to_string())
     };
     let second =
         "network default is one segment over all nodes already, and there can be one; set attachment: routed";

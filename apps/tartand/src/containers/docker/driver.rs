@@ -332,7 +332,7 @@ fn choose(
 
 /// The ClusterNetwork that has an address in its pools.
 fn network_of(view: &View<'_>, address: IpAddr) -> Option<NetworkName> {
-    let mut networks = view.state.world().networks();
+    let mut networks = view.state.world().networks.iter();
     let network = networks.find(|network| network.ranges().any(|range| range.contains(address)))?;
     Some(network.name.clone())
 }

@@ -19,7 +19,7 @@ pub(super) fn choose(
 ) -> Result<Vec<HostPort>, Failure> {
     let (open, fixed): (Vec<&PortRange>, Vec<&PortRange>) = ranges.iter().partition(|range| range.is_open());
     let mut chosen: Vec<HostPort> = fixed.into_iter().map(|range| range.first).collect();
-    let endpoints = view.state.world().endpoints().map(|attached| &attached.endpoint);
+    let endpoints = view.state.world().workloads.endpoints().map(|attached| &attached.endpoint);
     let own = endpoints.filter(|endpoint| endpoint.key.container == *container);
     let own: Vec<&HostPort> = own.flat_map(|endpoint| &endpoint.host_ports).collect();
     let mut last_choice: Option<(&PortRange, HostPort)> = None;

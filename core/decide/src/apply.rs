@@ -1,0 +1,185 @@
+//! Applies updates to the World. Each handler changes one part, notifies the parts that depend on it, and returns the dirty
+//! scopes: those whose decision may have changed.
+
+mod allocations;
+mod cluster;
+mod interfaces;
+mod pods;
+
+use std::collections::BTreeSet;
+
+use tartan_model::NetworkName;
+
+use crate::update::dirty;
+use crate::{Effects, Refused, Scope, Update, World};
+
+pub(crate) use allocations::reserve;
+
+pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Refused> {
+    Ok(match update {
+        // The local node.
+        Update::MarksAddresses => all_dirty_if(world.local.set_marks_addresses(), world),
+        Update::InSync => all_dirty_if(world.local.set_in_sync(), world),
+        Update::GossipsAt(port) => {
+            world.local.set_gossip_port(port);
+            invalidate_local_hosts(world);
+            Effects::default()
+        }
+        Update::StoreServers(servers) => {
+            world.local.set_store_servers(servers);
+            invalidate_local_hosts(world);
+            Effects::default()
+        }
+        Update::OwnLabels(labels) => {
+            world.local.set_labels(labels);
+            invalidate_local_hosts(world);
+            dirty([Scope::Node]).and(cluster::recompose_networks(world))
+        }
+        Update::Uplink(uplink) => cluster::set_uplink(world, uplink),
+        Update::LastUplink(uplink) => {
+            world.local.set_uplink(uplink);
+            cluster::invalidate_local_addresses(world);
+            dirty(world.scopes())
+        }
+        Update::RouterLinks(links) => cluster::set_router_links(world, links),
+        Update::Sleeve(end) => {
+            invalidate_local_hosts(world);
+            all_dirty_if(world.local.set_sleeve(end), world)
+        }
+        Update::Unreachable(peers) => dirty(world.local.set_unreachable(peers).then_some(Scope::Node)),
+        Update::PodCidrs(ranges) => match world.local.set_pod_cidrs(ranges) {
+            true => cluster::recompose_networks(world),
+            false => Effects::default(),
+        },
+        Update::LocalServices(addresses) => match world.local.set_local_services(addresses) {
+            true => cluster::bgp_changed(world),
+            false => Effects::default(),
+        },
+
+        // Other nodes, networks, and the objects that configure them.
+        Update::Node(id, node) => cluster::set_node(world, id, node),
+        Update::PathState(peer, path, state) => cluster::set_path_state(world, peer, path, state),
+        Update::Seal(peer, seal) => dirty(world.peers.set_seal(peer, seal).then_some(Scope::Peer(peer))),
+        Update::Network(name, network) => {
+            world.networks.set_written(name, network);
+            cluster::recompose_networks(world)
+        }
+        Update::EgressToNode(name, setting) => {
+            world.networks.set_egress_to_node(name, setting);
+            cluster::recompose_networks(world)
+        }
+        Update::Transport(name, transport) => {
+            world.networks.set_transport(name, transport);
+            cluster::recompose_networks(world)
+        }
+        Update::Bridge(name, number) => all_dirty_if(world.networks.restore_bridge(name, number), world),
+        Update::Object(key, object) => cluster::set_object(world, key, object),
+
+        // Policy.
+        Update::Policy(name, policy) => {
+            world.policy.set_network_policy(&name, policy);
+            policy_changed(world)
+        }
+        Update::PolicyObject(kind, name, object) => {
+            match world.policy.set_object(kind, &name, object, &world.local) {
+                true => policy_changed(world),
+                false => Effects::default(),
+            }
+        }
+        Update::ServiceBackends(service, backends) => {
+            world.policy.set_service_backends(&service, backends);
+            Effects::default()
+        }
+        Update::Epoch(epoch) => {
+            world.policy.restore_epoch(epoch);
+            Effects::default()
+        }
+        Update::Authorizer(key, is_held) => {
+            dirty(world.update_policy(|policy, inputs| policy.set_authorizer(&key, is_held, inputs)))
+        }
+
+        // Pod objects, and the interfaces that nodes publish.
+        Update::ReportsOwnPods => pods::set_reports_own_pods(world),
+        Update::ServesNames => all_dirty_if(world.workloads.index_names(), world),
+        Update::Namespace(name, namespace) => pods::set_namespace(world, &name, namespace),
+        Update::Pod(name, pod) => pods::set_pod(world, &name, pod),
+        Update::ServiceAccount(name, labels) => pods::set_service_account(world, &name, labels),
+        Update::Running(name, addresses) => {
+            // This only influences which address the next pod gets.
+            world.workloads.set_running(name, addresses);
+            Effects::default()
+        }
+        Update::Endpoint(node, key, published) => pods::set_published(world, node, key, published),
+        Update::Endpoints(node, all) => pods::set_all_published(world, node, all),
+
+        // Blocks and addresses.
+        Update::Block(network, block, owner) => allocations::set_owner(world, network, block, owner),
+        Update::ClaimLost(network) => {
+            world.ipam.count_lost_claim(network.clone());
+            dirty([Scope::Network(network)])
+        }
+        Update::Returning(network, block) => {
+            world.ipam.begin_return(network.clone(), block);
+            dirty([Scope::Network(network)])
+        }
+        Update::Returned(network, block) if world.ipam.owner(&network, &block) == Some(world.local.id()) => {
+            allocations::set_owner(world, network, block, None)
+        }
+        Update::Returned(network, block) | Update::NotReturned(network, block) => {
+            world.ipam.cancel_return(network.clone(), block);
+            dirty([Scope::Network(network)])
+        }
+        Update::Held(network, block) => {
+            world.ipam.restore_held(network.clone(), block);
+            dirty([Scope::Network(network)])
+        }
+        Update::Left => Effects { records: world.ipam.drop_held(), dirty: world.scopes() },
+        Update::Released(network, block, address) => {
+            world.ipam.restore_released(&network, block, address);
+            Effects::default()
+        }
+        Update::Rested(released) => allocations::end_cooldown(world, released),
+        Update::Waiting(requests) => allocations::set_waiting(world, requests),
+        Update::Reserving(reservations) => allocations::set_reserving(world, reservations),
+        Update::LendsAddresses => all_dirty_if(world.ipam.enable_lending(), world),
+        Update::Lend(loan) => allocations::lend(world, &loan),
+        Update::Unlend(loan) => allocations::end_loan(world, &loan),
+        Update::Borrowed(loan) => allocations::borrow(world, loan),
+
+        // Interfaces on this node.
+        Update::Attach(attach) => interfaces::add(world, attach)?,
+        Update::Added(key) => interfaces::finish_adding(world, &key),
+        Update::Restored(endpoint) => interfaces::restore(world, endpoint),
+        Update::Described(key, description) => interfaces::describe(world, key, description),
+        Update::Entered(key, netns, interface) => interfaces::edit(world, key, |endpoint| {
+            (endpoint.netns, endpoint.inside) = (netns, Some(interface));
+        }),
+        Update::Detach(key) => interfaces::begin_leaving(world, key),
+        Update::Shut(key) => interfaces::remove(world, key),
+    })
+}
+
+fn all_dirty_if(changed: bool, world: &World) -> Effects {
+    if changed { dirty(world.scopes()) } else { Effects::default() }
+}
+
+/// The failsafe rules of this node's host endpoints depend on its addresses, its ports and the servers of the store.
+fn invalidate_local_hosts(world: &mut World) {
+    world.policy.invalidate_hosts(world.local.name().as_str());
+}
+
+/// While nothing enforces policies, the node's decision has a warning that counts them.
+fn policy_changed(world: &World) -> Effects {
+    dirty((!world.policy.is_enforced(&world.networks)).then_some(Scope::Node))
+}
+
+/// Returns true if another network exists, or has blocks.
+fn has_other_network(world: &World, network: &NetworkName) -> bool {
+    world.networks.names().chain(world.ipam.network_names()).any(|name| name != network)
+}
+
+/// Returns the scopes that depend on which addresses of a network are in use. That is every network, because a network cannot
+/// use a block in which pods of another network have addresses.
+fn address_scopes(world: &World, network: &NetworkName) -> BTreeSet<Scope> {
+    world.networks.names().chain([network]).cloned().map(Scope::Network).collect()
+}

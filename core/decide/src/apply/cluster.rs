@@ -1,0 +1,179 @@
+//! Handles updates about the local node, other nodes, networks, and the objects that configure them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tartan_model::{KNOWN_KINDS, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
+use tartan_objects::network::Network;
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
+use tartan_paths::PathState;
+
+use super::{all_dirty_if, invalidate_local_hosts, pods};
+use crate::networks::pools::ip_pools;
+use crate::update::dirty;
+use crate::{Effects, PolicyState, Record, Scope, World, segment};
+
+/// An uplink that disappears or loses its address stays recorded, so that the tunnels and routes on it are not removed.
+pub(super) fn set_uplink(world: &mut World, uplink: Result<Uplink, NoUplink>) -> Effects {
+    let (found, missing) = match uplink {
+        Ok(uplink) if uplink.addresses.is_empty() => (None, Some(NoUplink::NoAddress(uplink.name))),
+        Ok(uplink) => (Some(uplink), None),
+        Err(missing) => (None, Some(missing)),
+    };
+    let reason_changed = world.local.set_no_uplink(missing);
+    let new = found.filter(|uplink| world.local.set_uplink(uplink.clone()));
+    if new.is_some() {
+        invalidate_local_addresses(world);
+    }
+    let effects = all_dirty_if(reason_changed || new.is_some(), world);
+    Effects { records: new.map(Record::Uplink).into_iter().collect(), ..effects }
+}
+
+pub(super) fn set_router_links(world: &mut World, links: Vec<RouterLink>) -> Effects {
+    if !world.local.set_router_links(links) {
+        return Effects::default();
+    }
+    invalidate_local_addresses(world);
+    dirty([Scope::Node])
+}
+
+pub(super) fn invalidate_local_addresses(world: &mut World) {
+    invalidate_local_hosts(world);
+    world.policy.invalidate_addresses();
+}
+
+pub(super) fn set_path_state(world: &mut World, peer: NodeId, path: Path, state: PathState) -> Effects {
+    let old = world.peers.set_path_state(peer, path, state);
+    let mut effects = dirty((old != state).then_some(Scope::Peer(peer)));
+    if state.fault == old.fault {
+        return effects;
+    }
+    match path {
+        // Without the record, a restarted agent would use the broken path until its own probes detect the fault.
+        Path::Direct | Path::Vxlan => effects.records.push(Record::PathFault(peer, path, state.fault)),
+        // The sleeve detects faults quickly, so they need no record. This peer may be the relay to other peers.
+        Path::Sleeve => effects.dirty.extend(relayed_peers(world)),
+        Path::Relay => {}
+    }
+    effects
+}
+
+/// Returns the scopes of the peers whose path depends on which nodes can act as a relay.
+fn relayed_peers(world: &World) -> impl Iterator<Item = Scope> {
+    let has_relays = world.networks.iter().any(|network| network.paths.contains(&Path::Relay));
+    world.peers.silent().filter(move |_| has_relays).map(Scope::Peer)
+}
+
+pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effects {
+    if world.peers.get(&id) == new.as_ref() {
+        return Effects::default();
+    }
+    let old = world.peers.set_node(id, new.clone());
+    let is_local = id == world.local.id();
+    let mut scopes = BTreeSet::from([if is_local { Scope::Node } else { Scope::Peer(id) }]);
+    world.policy.invalidate_addresses();
+    for node in old.iter().chain(&new) {
+        world.policy.invalidate_hosts(node.name.as_str());
+        if node.knows < KNOWN_KINDS {
+            world.policy.invalidate_warnings();
+        }
+        for address in &node.public_addresses {
+            scopes.extend(world.peers.sharing_address(*address, id).map(Scope::Peer));
+        }
+    }
+    if !is_local {
+        scopes.extend(update_segment(world, id, old.as_ref(), new.as_ref()));
+    }
+    // A condition names the node that holds a block which is reserved for this node.
+    let reserving = world.networks.iter().filter(|network| {
+        network.pools.iter().any(|pool| pool.reserved_for(world.local.name()).next().is_some())
+    });
+    scopes.extend(reserving.map(|network| Scope::Network(network.name.clone())));
+    let records = if new.is_none() { world.peers.forget_paths(id) } else { Vec::new() };
+    Effects { dirty: scopes, records }
+}
+
+/// Updates a peer's MAC address in the cluster-wide segment. Returns the dirty scopes other than the peer's own.
+fn update_segment(world: &mut World, id: NodeId, old: Option<&Node>, new: Option<&Node>) -> BTreeSet<Scope> {
+    world.workloads.set_node_mac(id, new.is_some());
+    let mut scopes = BTreeSet::new();
+    // Claims matter only in a segment. When a network becomes one, all scopes are decided again anyway.
+    if world.networks.segment(&world.local).is_some() {
+        scopes.extend(pods::update_claimants(world, &BTreeSet::from([Mac::of_node(&id)]), &BTreeSet::new()));
+        // The condition about a duplicate address names the other node.
+        scopes.extend(segment::twins_on(world, &id));
+    }
+    if old.into_iter().chain(new).any(|node| node.knows < KNOWN_KINDS) {
+        let segments = world.networks.iter().filter(|network| network.is_segment());
+        scopes.extend(segments.map(|network| Scope::Network(network.name.clone())));
+    }
+    if old.map(|node| &node.unreachable) != new.map(|node| &node.unreachable) {
+        scopes.extend(relayed_peers(world));
+    }
+    scopes
+}
+
+/// Stores an object in [`crate::Objects`] and notifies the part that uses its kind.
+pub(super) fn set_object(world: &mut World, key: ObjectKey, object: Option<Arc<Object>>) -> Effects {
+    if !world.objects.set(key.clone(), object) {
+        return Effects::default();
+    }
+    match key.kind {
+        ObjectKind::IpPool | ObjectKind::IpReservation | ObjectKind::IpamConfiguration => {
+            world.networks.load_ipam_objects(&world.objects);
+            let networks = world.networks.names().cloned().map(Scope::Network);
+            dirty(networks.chain([Scope::Node])).and(recompose_networks(world))
+        }
+        ObjectKind::BgpConfiguration | ObjectKind::BgpPeer | ObjectKind::BgpFilter => bgp_changed(world),
+        ObjectKind::Node => {
+            let name = key.name.name.as_str();
+            world.policy.invalidate_hosts(name);
+            let effects = bgp_changed(world);
+            // This node's labels decide which IPPools it may use.
+            if name == world.local.name().as_str() { effects.and(recompose_networks(world)) } else { effects }
+        }
+        // Any decision may read the object. An arm of its own makes a kind cheaper to update.
+        _ => dirty(world.scopes()),
+    }
+}
+
+/// The agent reconfigures its BGP speaker whenever the node's scope is decided again.
+pub(super) fn bgp_changed(world: &mut World) -> Effects {
+    // The failsafe rules include the BGP ports while BGP is in use.
+    invalidate_local_hosts(world);
+    dirty([Scope::Node])
+}
+
+/// Recomputes the effective networks after one of their inputs has changed.
+pub(super) fn recompose_networks(world: &mut World) -> Effects {
+    let mut composed = world.networks.compose(&[], &ip_pools(&world.objects), &world.local, &world.objects);
+    let names: BTreeSet<NetworkName> = world.networks.names().chain(composed.keys()).cloned().collect();
+    let mut effects = Effects::default();
+    for name in names {
+        let network = composed.remove(&name);
+        effects = effects.and(set_network(world, name, network));
+    }
+    effects
+}
+
+fn set_network(world: &mut World, name: NetworkName, new: Option<Network>) -> Effects {
+    let old = world.networks.set_effective(&name, new.clone());
+    if old == new {
+        return Effects::default();
+    }
+    let checks_egress_to_node =
+        |network: &Option<Network>| network.as_ref().is_some_and(Network::judges_egress_to_node);
+    if checks_egress_to_node(&old) != checks_egress_to_node(&new) {
+        world.policy.invalidate_verdicts();
+    }
+    world.policy.invalidate_all_hosts();
+    world.policy.invalidate_addresses();
+    // Networks can conflict with each other, and every peer has routes in each of them, so all scopes are dirty.
+    let mut effects = dirty(world.update_policy(PolicyState::update_all));
+    effects.dirty.extend(world.scopes());
+    effects.dirty.insert(Scope::Network(name.clone()));
+    if new.is_some() {
+        effects.records.extend(world.networks.number_bridge(name));
+    }
+    effects
+}

@@ -1,0 +1,549 @@
+//! The owners of all address blocks, and the addresses that this node has handed out from its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tartan_ipam::BlockAddresses;
+use tartan_model::{Cidr, Endpoint, Family, NetworkName, NodeId, NodeName};
+use tartan_objects::network::Network;
+
+use crate::ipam::request::Candidates;
+use crate::maps::{assign, put};
+use crate::segment::block_at;
+use crate::{AddressRequest, LocalNode, Networks, Peers, Record, Refused, Reservation, Workloads};
+
+/// An address in one of this node's blocks, with its network and block.
+pub type ReleasedAddress = (NetworkName, Cidr, IpAddr);
+
+/// An address that one node uses from another node's block, because its pod has moved.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Loan {
+    pub network: NetworkName,
+    pub address: IpAddr,
+}
+
+impl Loan {
+    pub(crate) fn new(network: &NetworkName, address: IpAddr) -> Loan {
+        Loan { network: network.clone(), address }
+    }
+}
+
+/// The parts of the World that choosing an address depends on.
+#[derive(Clone, Copy)]
+pub(crate) struct AllocationInputs<'a> {
+    pub(crate) local: &'a LocalNode,
+    pub(crate) peers: &'a Peers,
+    pub(crate) networks: &'a Networks,
+    pub(crate) workloads: &'a Workloads,
+}
+
+/// The state of IP address management. A pool is divided into blocks, each block belongs to one node, and a node gives its
+/// pods addresses from its own blocks.
+#[derive(Debug, Clone)]
+pub struct Allocations {
+    local: NodeId,
+    local_name: NodeName,
+    /// The owner of each block, as the store has it.
+    blocks: BTreeMap<NetworkName, BTreeMap<Cidr, NodeId>>,
+    /// An index of `blocks` by owner. Each list is sorted.
+    owned: BTreeMap<NodeId, Vec<(NetworkName, Cidr)>>,
+    /// Own blocks that are being returned to the store. New pods get no addresses from them.
+    returning: BTreeSet<(NetworkName, Cidr)>,
+    /// Blocks that this node claimed and has neither returned nor lost to another node. It claims them again if the store
+    /// loses their entries.
+    held: BTreeSet<(NetworkName, Cidr)>,
+    /// The used and free addresses in each own block. An entry stays when the store loses the block, so that no address
+    /// is assigned twice.
+    addresses: BTreeMap<(NetworkName, Cidr), BlockAddresses>,
+    /// Pods that wait for an address.
+    waiting: BTreeSet<AddressRequest>,
+    /// Address requests from Docker that wait for a block.
+    reserving: BTreeSet<Reservation>,
+    /// Released addresses in their cooldown. They count as used, and a pod gets one only if it requests it.
+    resting: BTreeSet<ReleasedAddress>,
+    /// True if nodes lend each other addresses, so that a pod keeps its address when it moves.
+    lends_addresses: bool,
+    /// Own addresses that are lent to other nodes, each with its block. They count as used.
+    lent: BTreeMap<Loan, Cidr>,
+    /// Addresses that other nodes have lent to pods that are still waiting here.
+    borrowed: BTreeSet<Loan>,
+    /// How many times in a row another node claimed a block first.
+    lost_claims: BTreeMap<NetworkName, u32>,
+}
+
+/// Blocks and their owners.
+impl Allocations {
+    pub(crate) fn new(local: NodeId, local_name: NodeName) -> Allocations {
+        Allocations {
+            local,
+            local_name,
+            blocks: BTreeMap::new(),
+            owned: BTreeMap::new(),
+            returning: BTreeSet::new(),
+            held: BTreeSet::new(),
+            addresses: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            reserving: BTreeSet::new(),
+            resting: BTreeSet::new(),
+            lends_addresses: false,
+            lent: BTreeMap::new(),
+            borrowed: BTreeSet::new(),
+            lost_claims: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the network, range and owner of every block that has an owner.
+    pub fn blocks(&self) -> impl Iterator<Item = (&NetworkName, &Cidr, &NodeId)> + Clone {
+        self.blocks.iter().flat_map(|(name, blocks)| blocks.iter().map(move |(block, id)| (name, block, id)))
+    }
+
+    /// Returns the ranges of all blocks that have an owner, in any network.
+    pub(crate) fn taken(&self) -> impl Iterator<Item = &Cidr> + Clone {
+        self.blocks.values().flat_map(BTreeMap::keys)
+    }
+
+    /// Returns the ranges of a network's blocks that have an owner.
+    pub(crate) fn taken_in(&self, network: &NetworkName) -> impl Iterator<Item = &Cidr> + use<'_> {
+        self.blocks.get(network).into_iter().flat_map(BTreeMap::keys)
+    }
+
+    /// Returns the networks in which a block has ever had an owner.
+    pub(crate) fn network_names(&self) -> impl Iterator<Item = &NetworkName> {
+        self.blocks.keys()
+    }
+
+    pub(crate) fn owner(&self, network: &NetworkName, block: &Cidr) -> Option<NodeId> {
+        self.blocks.get(network)?.get(block).copied()
+    }
+
+    /// Returns the block that contains an address, with its network and owner.
+    pub(crate) fn block_containing(&self, address: IpAddr) -> Option<(&NetworkName, &Cidr, &NodeId)> {
+        self.blocks().find(|(_, block, _)| block.contains(address))
+    }
+
+    /// Returns a node's blocks in all networks, sorted.
+    pub(crate) fn owned_by(&self, owner: &NodeId) -> &[(NetworkName, Cidr)] {
+        self.owned.get(owner).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns a node's blocks in one network, sorted.
+    pub fn blocks_of<'a>(
+        &'a self,
+        network: &'a NetworkName,
+        owner: &NodeId,
+    ) -> impl Iterator<Item = Cidr> + use<'a> {
+        self.owned_by(owner).iter().filter(move |(name, _)| name == network).map(|(_, block)| *block)
+    }
+
+    /// Returns a node's blocks in one network, without those that are [contested](Allocations::is_contested).
+    pub(crate) fn served_blocks<'a>(
+        &'a self,
+        network: &'a NetworkName,
+        owner: &NodeId,
+    ) -> impl Iterator<Item = Cidr> + use<'a> {
+        self.blocks_of(network, owner).filter(|block| !self.is_contested(network, block))
+    }
+
+    /// Returns true if a block overlaps a block of a network whose name sorts earlier. The store cannot prevent two agents
+    /// from claiming such blocks, so the later network does not use its block.
+    pub(crate) fn is_contested(&self, network: &NetworkName, block: &Cidr) -> bool {
+        let mut earlier = self.blocks.range(..network.clone()).flat_map(|(_, blocks)| blocks.keys());
+        earlier.any(|other| other.overlaps(block))
+    }
+
+    /// Returns true if pods of another network on this node have addresses in this range.
+    fn is_occupied(&self, network: &NetworkName, block: &Cidr) -> bool {
+        let mut others = self.addresses.iter().filter(|((name, _), _)| name != network);
+        others.any(|((_, other), addresses)| other.overlaps(block) && addresses.used() > 0)
+    }
+
+    /// Returns true if this node may have pods of an address family in a network. A block outlives its pool while it has pods.
+    pub(crate) fn carries(&self, network: &Network, family: Family) -> bool {
+        network.has_family(family)
+            || self.blocks_of(&network.name, &self.local).any(|it| it.family() == family)
+    }
+
+    /// Returns the source address of a node's own traffic to a network's pods: the node's address in its first block.
+    pub(crate) fn source_of(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<IpAddr> {
+        let mut blocks = self.served_blocks(network, node);
+        blocks.find(|block| block.family() == family).map(|block| tartan_ipam::own_address(&block))
+    }
+
+    /// Returns the source address of the local node's own traffic to a network's pods.
+    pub(crate) fn source(&self, network: &NetworkName, family: Family) -> Option<IpAddr> {
+        self.source_of(&self.local, network, family)
+    }
+
+    /// Returns the source addresses of a node's own traffic to pods, for all networks and families.
+    pub(crate) fn sources_of(&self, node: &NodeId, networks: &Networks) -> Vec<IpAddr> {
+        let of_network = |name: &NetworkName| Family::ALL.map(|family| self.source_of(node, name, family));
+        networks.names().flat_map(of_network).flatten().collect()
+    }
+
+    /// Returns the own blocks from which new pods may get addresses. Blocks that the network reserves for this node come first.
+    pub(crate) fn usable_blocks(&self, network: &Network, family: Family) -> Vec<Cidr> {
+        let name = &network.name;
+        let own = self.served_blocks(name, &self.local).filter(|block| block.family() == family);
+        let usable = own
+            .filter(|block| network.pools.iter().any(|pool| pool.serves(block, &self.local_name)))
+            .filter(|block| !self.returning.contains(&(name.clone(), *block)))
+            .filter(|block| !self.is_occupied(name, block));
+        let is_reserved = |block: &Cidr| network.pools.iter().any(|pool| pool.reserved(block).is_some());
+        let (mut reserved, others): (Vec<Cidr>, Vec<Cidr>) = usable.partition(is_reserved);
+        reserved.extend(others);
+        reserved
+    }
+
+    pub(crate) fn returning(&self) -> &BTreeSet<(NetworkName, Cidr)> {
+        &self.returning
+    }
+
+    /// Returns the blocks of a network that this node claims again if the store loses them.
+    pub(crate) fn held<'a>(&'a self, network: &'a NetworkName) -> impl Iterator<Item = &'a Cidr> {
+        self.held.iter().filter(move |(name, _)| name == network).map(|(_, block)| block)
+    }
+
+    pub(crate) fn lost_claims(&self, network: &NetworkName) -> u32 {
+        self.lost_claims.get(network).copied().unwrap_or(0)
+    }
+
+    /// Records the owner of a block. Returns the previous owner and the journal's record, or `None` if nothing changed.
+    pub(crate) fn set_owner(
+        &mut self,
+        network: &NetworkName,
+        block: Cidr,
+        owner: Option<NodeId>,
+    ) -> Option<(Option<NodeId>, Option<Record>)> {
+        let blocks = self.blocks.entry(network.clone()).or_default();
+        let old = blocks.get(&block).copied();
+        if !put(blocks, block, owner) {
+            return None;
+        }
+        let key = (network.clone(), block);
+        if let Some(blocks) = old.and_then(|id| self.owned.get_mut(&id)) {
+            blocks.retain(|other| *other != key);
+        }
+        if let Some(id) = owner {
+            let blocks = self.owned.entry(id).or_default();
+            blocks.insert(blocks.partition_point(|other| *other < key), key.clone());
+        }
+        let was_returned = self.returning.remove(&key);
+        if owner == Some(self.local) {
+            self.lost_claims.remove(network);
+            self.addresses_in(network, block);
+            return Some((old, self.held.insert(key).then(|| Record::Held(network.clone(), block))));
+        }
+        // A block that loses its owner without being returned stays held: the store was wiped, or its entry was deleted.
+        let is_given_up = (owner.is_some() || was_returned) && self.held.remove(&key);
+        Some((old, is_given_up.then(|| Record::HeldNoMore(network.clone(), block))))
+    }
+
+    pub(crate) fn count_lost_claim(&mut self, network: NetworkName) {
+        *self.lost_claims.entry(network).or_default() += 1;
+    }
+
+    pub(crate) fn begin_return(&mut self, network: NetworkName, block: Cidr) {
+        self.returning.insert((network, block));
+    }
+
+    pub(crate) fn cancel_return(&mut self, network: NetworkName, block: Cidr) {
+        self.returning.remove(&(network, block));
+    }
+
+    pub(crate) fn restore_held(&mut self, network: NetworkName, block: Cidr) {
+        self.held.insert((network, block));
+    }
+
+    /// Gives up all held blocks, after this node has left the cluster.
+    pub(crate) fn drop_held(&mut self) -> Vec<Record> {
+        let held = std::mem::take(&mut self.held).into_iter();
+        held.map(|(network, block)| Record::HeldNoMore(network, block)).collect()
+    }
+}
+
+/// Single addresses in this node's blocks.
+impl Allocations {
+    /// Returns how many addresses of an own block are in use.
+    pub fn used(&self, network: &NetworkName, block: &Cidr) -> Option<usize> {
+        self.addresses.get(&(network.clone(), *block)).map(BlockAddresses::used)
+    }
+
+    /// Returns the blocks of a network in which this node has assigned addresses.
+    pub(crate) fn blocks_in_use<'a>(&'a self, network: &'a NetworkName) -> impl Iterator<Item = &'a Cidr> {
+        let in_use = self.addresses.iter().filter(move |((name, _), all)| name == network && all.used() > 0);
+        in_use.map(|((_, block), _)| block)
+    }
+
+    /// Returns how many more pods can get an address from an own block.
+    pub(crate) fn room(&self, network: &NetworkName, block: &Cidr, networks: &Networks) -> u128 {
+        let reserved = networks.reserved_ranges(network);
+        match self.addresses.get(&(network.clone(), *block)) {
+            Some(addresses) => addresses.room(reserved),
+            None => BlockAddresses::new(*block).room(reserved),
+        }
+    }
+
+    /// Returns the released addresses that are in their cooldown.
+    pub fn resting(&self) -> &BTreeSet<ReleasedAddress> {
+        &self.resting
+    }
+
+    pub(crate) fn waiting(&self) -> &BTreeSet<AddressRequest> {
+        &self.waiting
+    }
+
+    pub(crate) fn reserving(&self) -> &BTreeSet<Reservation> {
+        &self.reserving
+    }
+
+    /// Returns the previous requests.
+    pub(crate) fn set_waiting(&mut self, requests: BTreeSet<AddressRequest>) -> BTreeSet<AddressRequest> {
+        std::mem::replace(&mut self.waiting, requests)
+    }
+
+    /// Returns the previous reservations.
+    pub(crate) fn set_reserving(&mut self, reservations: BTreeSet<Reservation>) -> BTreeSet<Reservation> {
+        std::mem::replace(&mut self.reserving, reservations)
+    }
+
+    /// Assigns one address of each requested family. Returns each address with its block.
+    ///
+    /// # Errors
+    /// Fails if any of the addresses is unavailable. None is assigned in that case.
+    pub(crate) fn allocate(
+        &mut self,
+        network: &Network,
+        candidates: &BTreeMap<Family, Candidates>,
+        inputs: AllocationInputs<'_>,
+    ) -> Result<Vec<(IpAddr, Cidr)>, Refused> {
+        let mut given = Vec::new();
+        for (family, candidates) in candidates {
+            match self.allocate_one(network, *family, candidates, inputs) {
+                Ok(address) => given.push(address),
+                Err(refused) => {
+                    for (address, block) in given {
+                        let taken = (network.name.clone(), block, address);
+                        if !self.resting.contains(&taken) {
+                            self.free(taken);
+                        }
+                    }
+                    return Err(refused);
+                }
+            }
+        }
+        for (address, block) in &given {
+            self.resting.remove(&(network.name.clone(), *block, *address));
+            self.borrowed.remove(&Loan::new(&network.name, *address));
+        }
+        Ok(given)
+    }
+
+    /// Sets an address aside until a pod requests it or its cooldown ends.
+    ///
+    /// # Errors
+    /// Fails if no such address is available.
+    pub(crate) fn reserve(
+        &mut self,
+        network: &Network,
+        family: Family,
+        candidates: &Candidates,
+        inputs: AllocationInputs<'_>,
+    ) -> Result<ReleasedAddress, Refused> {
+        let (address, block) = self.allocate_one(network, family, candidates, inputs)?;
+        let reserved = (network.name.clone(), block, address);
+        self.resting.insert(reserved.clone());
+        Ok(reserved)
+    }
+
+    fn allocate_one(
+        &mut self,
+        network: &Network,
+        family: Family,
+        candidates: &Candidates,
+        inputs: AllocationInputs<'_>,
+    ) -> Result<(IpAddr, Cidr), Refused> {
+        if let Candidates::Address(address) = candidates {
+            return self.claim(network, *address, inputs);
+        }
+        let mut blocks = self.usable_blocks(network, family);
+        blocks.retain(|block| candidates.include(block));
+        let reserved = inputs.networks.reserved_ranges(&network.name).to_vec();
+        // Services may still send traffic to the address of a running pod that lost its interface, so it is used last.
+        let avoided = Cidr::aggregate(reserved.iter().copied().chain(inputs.workloads.running_addresses()));
+        for excluded in [avoided, reserved] {
+            for block in &blocks {
+                if let Some(address) = self.addresses_in(&network.name, *block).allocate(&excluded) {
+                    return Ok((address, *block));
+                }
+            }
+        }
+        Err(Refused::NoAddress { network: network.name.clone(), family, reason: None })
+    }
+
+    fn claim(
+        &mut self,
+        network: &Network,
+        address: IpAddr,
+        inputs: AllocationInputs<'_>,
+    ) -> Result<(IpAddr, Cidr), Refused> {
+        let usable = self.usable_blocks(network, Family::of(address));
+        let own = usable.into_iter().find(|block| block.contains(address));
+        let Some(block) = own.or_else(|| self.borrowed_block(network, address)) else {
+            return Err(self.not_held(network, address, inputs.local, inputs.peers));
+        };
+        // An address in its cooldown is already marked as used.
+        if !self.resting.contains(&(network.name.clone(), block, address)) {
+            self.addresses_in(&network.name, block).claim(address).map_err(Refused::NotFree)?;
+        }
+        Ok((address, block))
+    }
+
+    /// Marks the addresses of an interface from the journal as used.
+    pub(crate) fn restore_endpoint(&mut self, endpoint: &Endpoint) {
+        for (address, block) in endpoint.addresses.iter().zip(&endpoint.blocks) {
+            // This fails only if the same interface is restored twice.
+            let _ = self.addresses_in(&endpoint.network, *block).claim(*address);
+            // If a DEL could not be journaled, the address is in its cooldown and would be handed out again afterwards.
+            self.resting.remove(&(endpoint.network.clone(), *block, *address));
+        }
+    }
+
+    /// Restores the order in which addresses were released, so that the one released longest ago is reused first.
+    pub(crate) fn restore_released(&mut self, network: &NetworkName, block: Cidr, address: IpAddr) {
+        let addresses = self.addresses_in(network, block);
+        if addresses.claim(address).is_ok() {
+            addresses.release(address);
+        }
+    }
+
+    /// Releases an address. If its network has a cooldown, the address becomes free only after [`Allocations::end_cooldown`].
+    pub(crate) fn release(&mut self, released: ReleasedAddress, networks: &Networks) -> Vec<Record> {
+        let (network, block, address) = released.clone();
+        let mut records = vec![Record::Released(network, block, address)];
+        if networks.cooldown(&released.0) > Duration::ZERO {
+            self.resting.insert(released);
+        } else {
+            records.extend(self.free(released));
+        }
+        records
+    }
+
+    /// Frees an address. Returns the journal's records, or `None` if the address was not in its cooldown.
+    pub(crate) fn end_cooldown(&mut self, released: ReleasedAddress) -> Option<Vec<Record>> {
+        self.resting.remove(&released).then(|| self.free(released).into_iter().collect())
+    }
+
+    /// Makes an address available again. The list of released addresses is bounded, so this may return the record that
+    /// removes the oldest one from the journal.
+    fn free(&mut self, (network, block, address): ReleasedAddress) -> Option<Record> {
+        let forgotten = self.addresses_in(&network, block).release(address).forgotten?;
+        Some(Record::Forgotten(network, block, forgotten))
+    }
+
+    fn addresses_in(&mut self, network: &NetworkName, block: Cidr) -> &mut BlockAddresses {
+        self.addresses.entry((network.clone(), block)).or_insert_with(|| BlockAddresses::new(block))
+    }
+}
+
+/// Loans: when a pod moves, the owner of its block lends the pod's address to the new node.
+impl Allocations {
+    /// Returns true if this node has lent one of its addresses to another node.
+    pub fn is_lent(&self, loan: &Loan) -> bool {
+        self.lent.contains_key(loan)
+    }
+
+    pub(crate) fn borrowed(&self) -> &BTreeSet<Loan> {
+        &self.borrowed
+    }
+
+    /// Returns the requested address if it has to be borrowed from another node first.
+    pub(crate) fn address_to_borrow(
+        &self,
+        network: &Network,
+        candidates: &Candidates,
+        local: &LocalNode,
+    ) -> Option<IpAddr> {
+        let Candidates::Address(address) = candidates else { return None };
+        let may_move = self.lends_addresses && local.in_sync();
+        let block = self.foreign_block(network, *address).filter(|_| may_move)?;
+        (!self.has_borrowed(network, *address, &block)).then_some(*address)
+    }
+
+    /// Returns the block of an address that this node has borrowed.
+    pub(crate) fn borrowed_block(&self, network: &Network, address: IpAddr) -> Option<Cidr> {
+        self.foreign_block(network, address).filter(|block| self.has_borrowed(network, address, block))
+    }
+
+    fn has_borrowed(&self, network: &Network, address: IpAddr, block: &Cidr) -> bool {
+        self.borrowed.contains(&Loan::new(&network.name, address)) && !self.is_occupied(&network.name, block)
+    }
+
+    /// Returns the block of an address if pods can move with it and this node does not own it.
+    fn foreign_block(&self, network: &Network, address: IpAddr) -> Option<Cidr> {
+        let block = block_at(network, address).filter(|_| network.is_segment())?;
+        let is_own = || self.blocks_of(&network.name, &self.local).any(|own| own.contains(address));
+        let is_served = network.pools.iter().any(|pool| pool.serves(&block, &self.local_name));
+        (is_served && !is_own()).then_some(block)
+    }
+
+    /// Returns the error for a pod that requests an address outside this node's blocks.
+    pub(crate) fn not_held(
+        &self,
+        network: &Network,
+        address: IpAddr,
+        local: &LocalNode,
+        peers: &Peers,
+    ) -> Refused {
+        if self.address_to_borrow(network, &Candidates::Address(address), local).is_none() {
+            let held = self.usable_blocks(network, Family::of(address));
+            return Refused::NotHeld { address, network: network.name.clone(), held };
+        }
+        let mut blocks = self.blocks.get(&network.name).into_iter().flatten();
+        let owner = blocks.find(|(block, _)| block.contains(address));
+        Refused::NotLent { address, owner: owner.map(|(_, owner)| peers.name_of(owner)) }
+    }
+
+    /// Returns true if lending was not enabled before.
+    pub(crate) fn enable_lending(&mut self) -> bool {
+        assign(&mut self.lends_addresses, true)
+    }
+
+    /// Lends an address unless it is in use, and returns true if it did. An address in its cooldown is lent, too, because its
+    /// pod has just moved away.
+    pub(crate) fn lend(&mut self, loan: Loan, networks: &Networks) -> bool {
+        let block = self.block_to_lend(&loan, networks).filter(|_| !self.is_lent(&loan));
+        let Some(block) = block else { return false };
+        let Loan { network, address } = &loan;
+        let was_resting = self.resting.remove(&(network.clone(), block, *address));
+        if !was_resting && self.addresses_in(network, block).claim(*address).is_err() {
+            return false;
+        }
+        self.lent.insert(loan, block);
+        true
+    }
+
+    /// Returns the block of an address that this node may lend. In a mesh, a node also controls blocks that it has not used yet,
+    /// and these have no owner here.
+    fn block_to_lend(&self, Loan { network, address }: &Loan, networks: &Networks) -> Option<Cidr> {
+        let own = self.blocks_of(network, &self.local).find(|block| block.contains(*address));
+        let unused = || {
+            block_at(networks.get(network)?, *address).filter(|block| self.owner(network, block).is_none())
+        };
+        own.or_else(unused)
+    }
+
+    /// Releases a lent address. Returns the journal's records, or `None` if the address was not lent.
+    pub(crate) fn end_loan(&mut self, loan: &Loan, networks: &Networks) -> Option<Vec<Record>> {
+        let block = self.lent.remove(loan)?;
+        Some(self.release((loan.network.clone(), block, loan.address), networks))
+    }
+
+    pub(crate) fn add_borrowed(&mut self, loan: Loan) {
+        self.borrowed.insert(loan);
+    }
+
+    pub(crate) fn remove_borrowed(&mut self, loan: &Loan) {
+        self.borrowed.remove(loan);
+    }
+}

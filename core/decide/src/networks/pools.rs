@@ -1,0 +1,148 @@
+//! Where pods get addresses from: the objects that people write about it, and the networks that follow from them.
+//!
+//! IPPools belong to the first network by name whose routes are told by BGP, and take the place of its own pools. What the
+//! cluster gives this node's pods by itself takes the place of the pool that it is in.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tartan_model::{Cidr, Name, NetworkName, Path, Pool};
+use tartan_objects::calico::{IpPool, IpPoolSpec};
+use tartan_objects::network::{Network, PoolOptions};
+
+use crate::{Condition, Conflict, Objects, World};
+
+/// The network whose pods Kubernetes may give ranges to.
+const OF_CLUSTER: &str = "default";
+
+/// IPPools by name.
+pub(crate) type IpPools<'a> = BTreeMap<&'a Name, &'a IpPool>;
+
+pub(crate) fn ip_pools(objects: &Objects) -> IpPools<'_> {
+    objects.all::<IpPool>().map(|pool| (&pool.metadata.name, pool)).collect()
+}
+
+/// The ranges that the cluster gives this node's pods and that no pool of their network holds, each with a pool that they get
+/// addresses from instead.
+pub fn pools_beside_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
+    let network = world.networks.iter().find(|network| network.name.as_str() == OF_CLUSTER);
+    let pools: Vec<Cidr> = network.into_iter().flat_map(Network::ranges).collect();
+    let unused = world.local.pod_cidrs().iter().filter(|range| !pools.iter().any(|pool| pool.covers(range)));
+    let instead = |range: &Cidr| pools.iter().find(|pool| pool.family() == range.family()).copied();
+    unused.filter_map(|range| Some((*range, instead(range)?))).collect()
+}
+
+/// IPPools that are not used, as they share addresses with others.
+pub(crate) fn overlapping_pools(world: &World) -> Vec<Condition> {
+    let pairs = UsedPools::of(&ip_pools(&world.objects)).overlapping.into_iter();
+    let pairs = pairs.map(|(pool, other)| (pool.clone(), other.clone()));
+    pairs.map(|(pool, other)| Condition::PoolOverlap { pool, other }).collect()
+}
+
+/// Restricts the pools of the network `default` to the ranges that Kubernetes assigned to this node.
+pub(super) fn with_pod_cidrs(mut network: Network, pod_cidrs: &[Cidr]) -> Network {
+    if network.name.as_str() == OF_CLUSTER {
+        for pool in &mut network.pools {
+            let given = pod_cidrs.iter().find(|range| pool.cidr().covers(range));
+            if let Some(narrow) = given.and_then(|range| narrowed(pool, *range)) {
+                *pool = narrow;
+            }
+        }
+    }
+    network
+}
+
+/// The network that these objects are about.
+pub(crate) fn first_by_bgp(networks: &BTreeMap<NetworkName, Network>) -> Option<&NetworkName> {
+    networks.iter().find(|(_, network)| network.bgp.is_some()).map(|(name, _)| name)
+}
+
+/// A pool with this range as its one block; None if no pod could have an address there.
+fn narrowed(pool: &Pool, range: Cidr) -> Option<Pool> {
+    let narrow = Pool::new(pool.cidr(), Some(range.length())).ok()?.between(Some(range), Some(range)).ok()?;
+    Some(narrow.with_access(pool.access()))
+}
+
+/// What two IPPools have against each other, if one of them is among those that are applied.
+pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool]) -> Option<Conflict> {
+    let is_applied = |name: &Name| applied.iter().any(|pool| pool.metadata.name == *name);
+    let mut overlapping = UsedPools::of(pools).overlapping.into_iter();
+    let (pool, before) = overlapping.find(|(pool, before)| is_applied(pool) || is_applied(before))?;
+    let place = |name: &Name| pools.get(name).map(|pool| place(pool));
+    Some(Conflict::IpPools { one: place(before)?, other: place(pool)? })
+}
+
+/// Names an IPPool with its range and where it was written, as in `rack-1 (10.7.0.0/16, pools.yaml:3)`.
+fn place(pool: &IpPool) -> String {
+    let range = pool.spec.cidr.map(|range| range.to_string());
+    let source = pool.metadata.annotations.applied_from.as_ref().map(ToString::to_string);
+    let details: Vec<String> = range.into_iter().chain(source).collect();
+    format!("{} ({})", pool.metadata.name, details.join(", "))
+}
+
+/// The IPPools that pods get addresses from, in the order of their names.
+#[derive(Default)]
+pub(crate) struct UsedPools<'a> {
+    used: Vec<UsedPool<'a>>,
+    /// Those that are left out, each with one before it that has a part of its range.
+    overlapping: Vec<(&'a Name, &'a Name)>,
+}
+
+struct UsedPool<'a> {
+    name: &'a Name,
+    pool: Pool,
+    spec: &'a IpPoolSpec,
+}
+
+impl<'a> UsedPools<'a> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.used.is_empty()
+    }
+
+    pub(super) fn of(objects: &IpPools<'a>) -> UsedPools<'a> {
+        let mut pools = UsedPools::default();
+        for (&name, &object) in objects {
+            let spec = &object.spec;
+            let Some(pool) = spec.pool().filter(|_| spec.is_for_pods()) else { continue };
+            let mut before = pools.used.iter();
+            let other = before.find(|other| other.pool.cidr().overlaps(&pool.cidr())).map(|other| other.name);
+            match other {
+                Some(other) => pools.overlapping.push((name, other)),
+                None => pools.used.push(UsedPool { name, pool, spec }),
+            }
+        }
+        pools
+    }
+
+    /// The same network with these pools, for a node with these labels.
+    pub(super) fn put_into(&self, network: Network, labels: &BTreeMap<String, String>) -> Network {
+        // An IPPool knows of tunnels of the kernel only.
+        let by_agents = network.paths.iter().copied().filter(|path| path.is_by_agents());
+        let options = |UsedPool { pool, spec, .. }: &UsedPool<'_>| {
+            let paths = spec.paths();
+            let paths = paths.map(|paths| paths.into_iter().chain(by_agents.clone()).collect::<Vec<_>>());
+            let options = PoolOptions {
+                paths: paths.unwrap_or_else(|| network.paths.clone()),
+                masquerade: spec.nat_outgoing,
+                is_exported: !spec.disable_bgp_export,
+                namespaces: spec.namespace_selector.clone(),
+            };
+            (pool.cidr(), options)
+        };
+        let pool_options: BTreeMap<Cidr, PoolOptions> = self.used.iter().map(options).collect();
+        let paths: BTreeSet<Path> = pool_options.values().flat_map(|it| it.paths.iter().copied()).collect();
+        Network {
+            pools: self.used.iter().map(|pool| pool.on_node(labels)).collect(),
+            pool_options,
+            paths: paths.into_iter().collect(),
+            ..network
+        }
+    }
+}
+
+impl UsedPool<'_> {
+    /// The pool as a node with these labels may use it.
+    fn on_node(&self, labels: &BTreeMap<String, String>) -> Pool {
+        let is_selected = self.spec.node_selector.as_ref().is_none_or(|selector| selector.matches(labels));
+        self.pool.clone().with_access(self.spec.access(is_selected))
+    }
+}

@@ -1,0 +1,65 @@
+//! The ways to a peer that can be probed: from this node's own address in each network to the peer's.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mtu, Node, Path};
+use tartan_objects::network::Network;
+use tartan_paths::SelectedPath;
+use tartan_probe::ProbeTarget;
+
+use crate::segment::vxlan_port;
+use crate::{Choice, Decision, PeerRoutes, RetriedPath, World, paths};
+
+/// The ways to a peer that a decision comes to. Where either side has no block of a family yet there is none.
+pub fn probe_targets(world: &World, peer: &Node, decision: &Decision) -> Vec<ProbeTarget> {
+    let Some(Choice::Peer(choice)) = &decision.choice else { return Vec::new() };
+    choice.routes.iter().flat_map(|routes| targets_of(world, peer, routes)).collect()
+}
+
+/// The devices of the kernel that carry this node's packets to its peers.
+pub fn tunnel_devices(world: &World) -> Vec<IfName> {
+    let own = world.local.node();
+    let families = own.iter().flat_map(|own| &own.addresses).map(InterfaceAddress::family);
+    let devices = families.flat_map(|family| {
+        let of = move |network: &Network| vxlan_port(network.vxlan.vni, network.vxlan.driver, family);
+        world.networks.iter().map(of)
+    });
+    let devices: BTreeSet<IfName> = devices.collect();
+    devices.into_iter().collect()
+}
+
+/// The largest packets that leave this node, by network: what [`World::probe_targets`] depends on beside a peer's decision.
+pub fn packet_sizes(world: &World) -> Vec<Option<Mtu>> {
+    let own = world.local.uplink().map(|uplink| uplink.mtu);
+    world.networks.iter().map(|network| paths::pod_mtu(world, network)).chain([own]).collect()
+}
+
+fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarget> {
+    let network = world.networks.iter().find(|network| network.vxlan.vni == routes.vni);
+    let Some((network, own)) = network.zip(world.local.node()) else { return Vec::new() };
+    let target = |path: &SelectedPath, device: Option<IfName>, family: Family| {
+        let of_family = |block: &&(Cidr, Option<IpAddr>)| block.0.family() == family;
+        let (block, source) = routes.blocks.iter().find(of_family)?;
+        let whole = paths::mtu_to(world, &own, peer, path, network.is_segment());
+        Some(ProbeTarget {
+            network: network.name.clone(),
+            path: path.path,
+            local: (*source)?,
+            remote: tartan_ipam::own_address(block),
+            full: paths::pod_mtu(world, network).map_or(whole, |mtu| mtu.min(whole)),
+            device,
+        })
+    };
+    let retried = routes.retried.iter().map(|RetriedPath { path, .. }| {
+        let device = match path.path {
+            Path::Direct => routes.uplink.clone(),
+            Path::Vxlan => vxlan_port(routes.vni, routes.driver, path.underlay.family),
+            Path::Sleeve | Path::Relay => IfName::SLEEVE,
+        };
+        (path, Some(device))
+    });
+    let paths = [(&routes.selected, None)].into_iter().chain(retried);
+    let all = paths.flat_map(|(path, device)| Family::ALL.map(|it| target(path, device.clone(), it)));
+    all.flatten().collect()
+}

@@ -1,0 +1,138 @@
+//! The nodes of the cluster, and the measured state of the paths to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use tartan_model::{Node, NodeId, Path, PathFault};
+use tartan_paths::PathState;
+
+use crate::maps::put;
+use crate::{LocalNode, Record, Seal};
+
+/// The nodes in the store. A peer is any node other than the local one.
+#[derive(Debug, Clone)]
+pub struct Peers {
+    local: NodeId,
+    /// Includes the local node, as the store has it.
+    nodes: BTreeMap<NodeId, Node>,
+    /// The nodes behind each public (NAT) address. Tunnel packets cannot distinguish nodes that share one.
+    by_public_address: BTreeMap<IpAddr, BTreeSet<NodeId>>,
+    /// Packet loss and MTU limits that probes or the sleeve have detected.
+    path_states: BTreeMap<(NodeId, Path), PathState>,
+    /// The state of encryption with each peer.
+    seals: BTreeMap<NodeId, Seal>,
+}
+
+impl Peers {
+    pub(crate) fn new(local: NodeId) -> Peers {
+        Peers {
+            local,
+            nodes: BTreeMap::new(),
+            by_public_address: BTreeMap::new(),
+            path_states: BTreeMap::new(),
+            seals: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the nodes other than the local one.
+    pub fn iter(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.values().filter(|node| node.id != self.local)
+    }
+
+    /// Returns every node in the store, including the local one.
+    pub fn all(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.values()
+    }
+
+    /// Returns the peers, followed by the current state of the local node, which the store may not have yet.
+    pub(crate) fn with_local(&self, local: &LocalNode) -> impl Iterator<Item = Node> {
+        self.iter().cloned().chain(local.node())
+    }
+
+    /// Returns a node in the store, which may be the local one.
+    pub fn get(&self, id: &NodeId) -> Option<&Node> {
+        self.nodes.get(id)
+    }
+
+    /// Returns a node's name, or its ID if the node is unknown.
+    pub fn name_of(&self, id: &NodeId) -> String {
+        self.get(id).map_or_else(|| id.to_string(), |node| node.name.to_string())
+    }
+
+    /// Returns the peers other than `except` that have this public address.
+    pub(crate) fn sharing_address(&self, address: IpAddr, except: NodeId) -> impl Iterator<Item = NodeId> {
+        let nodes = self.by_public_address.get(&address).into_iter().flatten().copied();
+        nodes.filter(move |id| *id != except && *id != self.local)
+    }
+
+    pub fn path_state(&self, peer: &Node, path: Path) -> PathState {
+        self.path_states.get(&(peer.id, path)).copied().unwrap_or_default()
+    }
+
+    /// Returns the paths that are known to lose packets.
+    pub fn path_faults(&self) -> impl Iterator<Item = (NodeId, Path, PathFault)> + '_ {
+        self.path_states.iter().filter_map(|((peer, path), state)| Some((*peer, *path, state.fault?)))
+    }
+
+    /// Returns the peers that do not answer through the sleeve.
+    pub(crate) fn silent(&self) -> impl Iterator<Item = NodeId> {
+        let faults = self.path_faults().filter(|(_, path, _)| *path == Path::Sleeve);
+        faults.map(|(peer, ..)| peer)
+    }
+
+    /// Returns the peers that do not answer through the sleeve, limited to the number that a node may publish.
+    pub fn unreachable(&self) -> Vec<NodeId> {
+        self.silent().take(Node::MAX_UNREACHABLE).collect()
+    }
+
+    pub(crate) fn seal(&self, peer: &NodeId) -> Option<&Seal> {
+        self.seals.get(peer)
+    }
+
+    /// Returns the peers for which the tunnel has reported a state of encryption.
+    pub(crate) fn with_seal(&self) -> impl Iterator<Item = &Node> {
+        self.seals.keys().filter_map(|peer| self.get(peer))
+    }
+
+    /// Stores or removes a node. Returns its previous entry.
+    pub(crate) fn set_node(&mut self, id: NodeId, node: Option<Node>) -> Option<Node> {
+        let old = self.nodes.remove(&id);
+        for address in old.iter().flat_map(|old| &old.public_addresses) {
+            if let Some(nodes) = self.by_public_address.get_mut(address) {
+                nodes.remove(&id);
+                if nodes.is_empty() {
+                    self.by_public_address.remove(address);
+                }
+            }
+        }
+        if let Some(node) = node {
+            for address in &node.public_addresses {
+                self.by_public_address.entry(*address).or_default().insert(id);
+            }
+            self.nodes.insert(id, node);
+        }
+        old
+    }
+
+    /// Returns the previous state.
+    pub(crate) fn set_path_state(&mut self, peer: NodeId, path: Path, state: PathState) -> PathState {
+        let old = match state == PathState::default() {
+            true => self.path_states.remove(&(peer, path)),
+            false => self.path_states.insert((peer, path), state),
+        };
+        old.unwrap_or_default()
+    }
+
+    /// Returns true if the state changed.
+    pub(crate) fn set_seal(&mut self, peer: NodeId, seal: Option<Seal>) -> bool {
+        put(&mut self.seals, peer, seal)
+    }
+
+    /// Forgets the path and encryption state of a removed node. Returns the records that clear its faults from the journal.
+    pub(crate) fn forget_paths(&mut self, peer: NodeId) -> Vec<Record> {
+        self.seals.remove(&peer);
+        let paths = (peer, Path::Direct)..=(peer, Path::Relay);
+        let removed = self.path_states.extract_if(paths, |_, _| true);
+        removed.map(|((peer, path), _)| Record::PathFault(peer, path, None)).collect()
+    }
+}

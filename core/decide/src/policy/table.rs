@@ -1,0 +1,170 @@
+//! Converts the policy compiler's results into rows of the kernel's policy table.
+
+use std::net::IpAddr;
+
+use tartan_dataplane::policy as rows;
+use tartan_model::Endpoint;
+use tartan_objects::network::Network;
+use tartan_policy::PeerTier;
+use tartan_policy::form::Direction;
+
+use crate::lower::link_local_of;
+use crate::policy::aliases::{Alias, AliasKind};
+use crate::policy::endpoints::EndpointId;
+use crate::policy::host_rows;
+use crate::{Condition, Scope, World};
+
+/// Whether policies evaluate the stray frames that reach a pod of this node.
+pub(crate) fn is_receiver(world: &World, endpoint: &Endpoint) -> bool {
+    world.local.is_ready()
+        && !world.policy.aliases().of(&EndpointId::pod(world.local.id(), &endpoint.key)).is_empty()
+}
+
+/// The rows of a scope of policies. As long as not everything is known there are none, and what the kernel has stays.
+pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow> {
+    if !world.local.is_ready() {
+        return Vec::new();
+    }
+    let row = match scope {
+        Scope::Policy => return table_rows(world),
+        Scope::HostEndpoint(name) => return host_rows::host_rows(&world.policy, name),
+        Scope::AddressSet(id) => address_set(world, *id).map(rows::PolicyRow::AddressSet),
+        Scope::Identity(id) => identity_row(world, *id).map(rows::PolicyRow::Identity),
+        Scope::PeerSet(id) => peer_set_row(world, *id).map(rows::PolicyRow::PeerSet),
+        Scope::PeerSetEntry(id, address) => {
+            let of_alias = || world.policy.aliases().entry(*id, *address);
+            world.policy.engine().member(*id, *address).or_else(of_alias).map(|judgement| {
+                let (set, address) = (rows::PeerSetId(*id), *address);
+                rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, judgement })
+            })
+        }
+        Scope::RemotePod(address) => return remote_rows(world, *address),
+        Scope::Node | Scope::Network(_) | Scope::Peer(_) | Scope::Endpoint(_) => None,
+    };
+    row.into_iter().collect()
+}
+
+/// The rows of an address of a remote pod, which may be its link-local one.
+fn remote_rows(world: &World, address: IpAddr) -> Vec<rows::PolicyRow> {
+    let alias = world.policy.aliases().remote(address);
+    let identities = world.policy.engine().remote_identities(alias.map_or(address, |(_, assigned)| assigned));
+    let judged = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, identity)| {
+        let identity = rows::IdentityId(identity?);
+        Some(rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about: String::new() }))
+    });
+    judged.chain(alias.map(|(mac, _)| rows::PolicyRow::Station(mac))).collect()
+}
+
+/// The table, and what only links of this node need in it.
+fn table_rows(world: &World) -> Vec<rows::PolicyRow> {
+    if !world.policy.is_enforced(&world.networks) {
+        return Vec::new();
+    }
+    let (epoch, stages) = (rows::Epoch::of(world.policy.epoch()), host_rows::host_stages(&world.policy));
+    let judge = rows::PolicyRow::Judge(rows::Judge { intact: true, epoch, stages });
+    let open = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Open);
+    [judge].into_iter().chain(open).chain(host_rows::passing_rows(&world.policy)).collect()
+}
+
+fn address_set(world: &World, id: u64) -> Option<rows::AddressSet> {
+    let ranges = world.policy.engine().address_set(id)?.clone();
+    Some(rows::AddressSet { id: rows::AddressSetId(id), ranges })
+}
+
+fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
+    let identity = world.policy.engine().identity(id)?;
+    let ports = identity.classes.iter().map(|class| rows::PortClass {
+        protocol: class.protocol,
+        first: class.first,
+        last: class.last,
+        clients: class.clients,
+        peers: rows::PeerSetId(class.peers),
+    });
+    Some(rows::Identity {
+        id: rows::IdentityId(id),
+        direction: identity.direction,
+        stage: identity.stage,
+        ports: ports.collect(),
+        otherwise: rows::PeerSetId(identity.otherwise),
+        about: identity.about.clone(),
+        is_remote: identity.is_remote,
+    })
+}
+
+/// The engine's last tier may pass connections on, to what is said of all others. In the kernel it says that itself.
+fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
+    let set = world.policy.engine().peer_set(id)?;
+    let step = |(id, judgement): &(u64, Option<rows::Judgement>)| (rows::AddressSetId(*id), *judgement);
+    let tier = |tier: &PeerTier| {
+        let steps = tier.steps.iter().map(step).collect();
+        rows::PeerTier { steps, end: tier.end }
+    };
+    let mut tiers: Vec<rows::PeerTier> = set.tiers.iter().map(tier).collect();
+    let mut otherwise = set.otherwise;
+    if let Some(rows::PeerTier { steps, end }) = tiers.last_mut() {
+        for (_, judgement) in steps {
+            judgement.get_or_insert(set.otherwise);
+        }
+        otherwise = *end.get_or_insert(set.otherwise);
+    }
+    Some(rows::PeerSet {
+        id: rows::PeerSetId(id),
+        direction: set.direction,
+        by_packet: set.by_packet,
+        is_logged: set.is_logged,
+        ranges: set.ranges.to_vec(),
+        otherwise,
+        tiers,
+    })
+}
+
+/// A pod that is shut because its policies stand for too much.
+pub(crate) fn over_limit(world: &World, endpoint: &Endpoint) -> Option<Condition> {
+    let holder = EndpointId::pod(world.local.id(), &endpoint.key);
+    let identities = world.policy.engine().identities_of(&holder).into_iter().flatten();
+    let mut found = identities.filter_map(|id| world.policy.engine().identity(id));
+    let about = found.find(|identity| identity.too_much)?.about.clone();
+    Some(Condition::TooMuchPolicy { pod: endpoint.pod.clone(), policies: about })
+}
+
+/// What is judged of a pod on this node. Of one that no policy can be about only that it is here: what it sends and receives
+/// is none of the node's.
+pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::PolicyRow> {
+    if !world.local.is_ready() {
+        return Vec::new();
+    }
+    let holder = EndpointId::pod(world.local.id(), &endpoint.key);
+    if world.policy.engine().endpoint(&holder).is_none() && !world.policy.hosts().has_local() {
+        return Vec::new();
+    }
+    let identities = Direction::ALL.into_iter().zip(world.policy.engine().identities_of(&holder));
+    let identities: Vec<(Direction, u64)> = identities.filter_map(|(of, id)| Some((of, id?))).collect();
+    let about: String = endpoint.pod.to_string().chars().take(100).collect();
+    let network = world.networks.get(&endpoint.network);
+    let is_judged_to_node = network.is_some_and(Network::judges_egress_to_node);
+    let is_isolated = !identities.is_empty();
+    let of_address = |address: IpAddr, directions: &[Direction]| {
+        let judged = identities.iter().filter(|(direction, _)| directions.contains(direction));
+        let judged = judged.map(|(direction, id)| {
+            let (direction, identity, about) = (*direction, rows::IdentityId(*id), about.clone());
+            rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about })
+        });
+        let is_judged_to_node = is_judged_to_node && directions.contains(&Direction::Egress);
+        let own = rows::PolicyRow::Own(rows::Own { address, is_isolated, is_judged_to_node });
+        judged.chain([own]).collect::<Vec<_>>()
+    };
+    let mut rows: Vec<_> =
+        endpoint.addresses.iter().flat_map(|it| of_address(*it, &Direction::ALL)).collect();
+    let aliases = world.policy.aliases().of(&holder);
+    for Alias { name, kind, .. } in aliases {
+        let is_tag = *kind == AliasKind::Receiver;
+        rows.extend(of_address(*name, if is_tag { &[Direction::Ingress] } else { &Direction::ALL }));
+    }
+    if !aliases.is_empty() {
+        rows.push(rows::PolicyRow::Station(endpoint.mac));
+    } else if identities.iter().any(|(direction, _)| *direction == Direction::Egress) {
+        // A routed pod only reaches its node from its link-local address.
+        rows.extend(of_address(link_local_of(endpoint.mac), &[Direction::Egress]));
+    }
+    rows
+}

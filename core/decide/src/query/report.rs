@@ -1,0 +1,288 @@
+//! What a node tells people of what it knows.
+
+use std::net::IpAddr;
+
+use tartan_api::cni::{Added, AddedIp, AddedRoute, Interface};
+use tartan_api::verb::{
+    DeniedRow, EndpointRow, IpamRow, NetworkStatus, NextHopRow, NodeRow, PeerHealth, PeerRow,
+    RejectedPathRow, RouteRow, UplinkStatus,
+};
+use tartan_dataplane::{NextHop, Route, Row, Rows};
+use tartan_model::{Cidr, Endpoint, NetworkName, Node, NodeId, Path, PodName};
+use tartan_objects::network::Network;
+use tartan_objects::object::ObjectKey;
+
+use crate::bgp::gaps;
+use crate::lower::endpoint::{host_mac, pod_address, routes_of};
+use crate::workloads::names::other_names;
+use crate::{Choice, Condition, EndpointChoice, PeerRoutes, PodNetwork, Scope, Update, World, paths};
+
+/// What probes tell of a peer.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Probed {
+    /// Whether it answers.
+    pub health: PeerHealth,
+    /// How soon, in milliseconds.
+    pub rtt_ms: Option<f64>,
+    /// What is wrong, in words.
+    pub reason: Option<String>,
+}
+
+/// `tartan nodes`; `alive` tells whose lease is renewed.
+pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeRow> {
+    let row = |node: &Node| NodeRow {
+        name: node.name.clone(),
+        id: node.id,
+        addresses: node.addresses.clone(),
+        alive: alive(&node.id),
+        this: node.id == world.local.id(),
+        blocks: all_blocks_of(world, &node.id),
+        calls_pods_from: world.ipam.sources_of(&node.id, &world.networks),
+        labels: world.objects.node_labels(node),
+        knows: node.knows,
+    };
+    sorted(world.peers.all().map(row).collect(), |row: &NodeRow| row.name.clone())
+}
+
+/// `tartan peers`; `since` tells since when a peer's path is in use, `probed` what probes tell of it.
+pub fn report_peers(
+    world: &World,
+    since: impl Fn(&NodeId) -> Option<String>,
+    probed: impl Fn(&Node) -> Probed,
+) -> Vec<PeerRow> {
+    let own = world.local.node();
+    let rows = world.peers.iter().map(|peer| {
+        let Probed { health, rtt_ms, reason } = probed(peer);
+        let row = report_peer(world, own.as_ref(), peer, since(&peer.id));
+        PeerRow { health, rtt_ms, reason, ..row }
+    });
+    sorted(rows.collect(), |row: &PeerRow| row.node.clone())
+}
+
+fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<String>) -> PeerRow {
+    let decision = world.decide(&Scope::Peer(peer.id));
+    let reach = match decision.choice {
+        Some(Choice::Peer(choice)) => choice.routes,
+        _ => Vec::new(),
+    };
+    let notes = decision.conditions.into_iter().filter_map(|note| match note {
+        Condition::NoPath { path, reason, .. } => Some((path, reason)),
+        _ => None,
+    });
+    let better = reach.iter().flat_map(|reach| &reach.rejected);
+    let better = better.map(|blocked| (blocked.path, blocked.reason.clone()));
+    let worst = worst(&reach);
+    let cipher = worst.and_then(|reach| paths::cipher_of(world, &peer.id, reach.selected.path));
+    let plain = paths::plain_reason(world, peer).filter(|_| cipher.is_none());
+    let plain = plain.map(|reason| (Path::Sleeve, reason));
+    let mut blocked: Vec<RejectedPathRow> = Vec::new();
+    for (path, reason) in better.chain(notes).chain(plain) {
+        let row = RejectedPathRow { path, code: reason.code().into(), reason: reason.to_string() };
+        if !blocked.contains(&row) {
+            blocked.push(row);
+        }
+    }
+    let mtu = |own: &Node, reach: &PeerRoutes| {
+        paths::mtu_to(world, own, peer, &reach.selected, reach.stations.is_some())
+    };
+    PeerRow {
+        node: peer.name.clone(),
+        address: worst.map(|reach| reach.selected.underlay.remote),
+        path: worst.map(|reach| reach.selected.path),
+        sealed: cipher.is_some(),
+        cipher,
+        mtu: own.and_then(|own| reach.iter().map(|reach| mtu(own, reach)).min()),
+        rtt_ms: None,
+        health: PeerHealth::default(),
+        reason: None,
+        via: None,
+        since: since.filter(|_| worst.is_some()),
+        blocked,
+        blocks: all_blocks_of(world, &peer.id),
+    }
+}
+
+/// `tartan endpoints`; `ready` tells whether everything of one is in the kernel.
+pub fn report_endpoints(
+    world: &World,
+    denied: &[DeniedRow],
+    ready: impl Fn(&Endpoint) -> bool,
+) -> Vec<EndpointRow> {
+    let row = |endpoint: &Endpoint| EndpointRow {
+        pod: endpoint.pod.clone(),
+        network: endpoint.network.clone(),
+        addresses: endpoint.addresses.clone(),
+        mac: endpoint.mac,
+        attachment: endpoint.attachment,
+        link: endpoint.link.clone(),
+        container: endpoint.key.container.clone(),
+        interface: endpoint.interface().clone(),
+        ready: ready(endpoint),
+        denied: denied
+            .iter()
+            .filter(|row| row.link.as_ref() == Some(&endpoint.link))
+            .map(|row| (row.reason.clone(), row.packets))
+            .collect(),
+        names: other_names(endpoint).to_vec(),
+        host_ports: endpoint.host_ports.clone(),
+    };
+    let rows = world.workloads.endpoints().map(|attached| row(&attached.endpoint)).collect();
+    sorted(rows, |row: &EndpointRow| row.pod.clone())
+}
+
+/// `tartan ipam`.
+pub fn report_ipam(world: &World) -> Vec<IpamRow> {
+    let row = |(network, block, owner): (&NetworkName, &Cidr, &NodeId)| IpamRow {
+        network: network.clone(),
+        pool: pool_of(world, network, block),
+        block: *block,
+        node: world.peers.name_of(owner),
+        used: world.ipam.used(network, block).filter(|_| *owner == world.local.id()).map(|used| used as u64),
+        capacity: u64::try_from(tartan_ipam::capacity(block)).unwrap_or(u64::MAX),
+    };
+    world.ipam.blocks().map(row).collect()
+}
+
+/// `tartan routes`: the routes that the cluster's state calls for, with what they are for and whether the kernel has them.
+pub fn report_routes(world: &World, installed: impl Fn(&Row) -> bool) -> Vec<RouteRow> {
+    let mut rows = Vec::new();
+    for scope in world.scopes() {
+        let Some(choice) = world.decide(&scope).choice else { continue };
+        let purpose = purpose_of(world, &choice);
+        for row in crate::lower(&choice, None) {
+            if let Row::Route(route) = &row {
+                rows.push(RouteRow { purpose: purpose.clone(), ..report_route(route, installed(&row)) });
+            }
+        }
+    }
+    sorted(rows, |row: &RouteRow| row.dst)
+}
+
+fn purpose_of(world: &World, choice: &Choice) -> String {
+    match choice {
+        Choice::Node(_) => "node".into(),
+        Choice::Network(_) => "block".into(),
+        Choice::Peer(peer) => format!("peer {}", world.peers.name_of(&peer.id)),
+        Choice::Endpoint(EndpointChoice { endpoint, .. }) | Choice::Guard(endpoint, _) => {
+            format!("pod {}", endpoint.pod)
+        }
+        Choice::Policy(_) => "policy".into(),
+    }
+}
+
+/// The networks as `tartan status` shows them.
+pub fn report_networks(world: &World) -> Vec<NetworkStatus> {
+    world
+        .networks
+        .iter()
+        .map(|network| NetworkStatus {
+            name: network.name.clone(),
+            attachment: network.attachment,
+            mtu: paths::pod_mtu(world, network),
+            blocks: world.ipam.blocks_of(&network.name, &world.local.id()).collect(),
+        })
+        .collect()
+}
+
+/// The uplink as `tartan status` shows it.
+pub fn report_uplink(world: &World) -> Option<UplinkStatus> {
+    world.local.uplink().map(|uplink| UplinkStatus {
+        interface: uplink.name.clone(),
+        mtu: uplink.mtu,
+        addresses: uplink.addresses.clone(),
+    })
+}
+
+/// Everything that is wanted now, and every note.
+pub fn desired_state(world: &World) -> (Rows, Vec<String>) {
+    let mut rows = Rows::default();
+    let mut notes = Vec::new();
+    for scope in world.scopes() {
+        let decision = world.decide(&scope);
+        rows.extend(decision.choice.iter().flat_map(|choice| crate::lower(choice, None)));
+        notes.extend(decision.conditions.iter().map(ToString::to_string));
+    }
+    // Which routes will be learned from routers outside is not known.
+    notes.extend(gaps::bgp_warnings(world, |_| true).iter().map(ToString::to_string));
+    (rows, notes)
+}
+
+fn all_blocks_of(world: &World, id: &NodeId) -> Vec<Cidr> {
+    world.ipam.owned_by(id).iter().map(|(_, block)| *block).collect()
+}
+
+fn pool_of(world: &World, network: &NetworkName, block: &Cidr) -> Cidr {
+    let mut pools = world.networks.get(network).into_iter().flat_map(Network::ranges);
+    pools.find(|pool| pool.covers(block)).unwrap_or(*block)
+}
+
+/// Pods that run on this node with an address of a network, and without an interface in any.
+pub fn pods_without_interface(world: &World) -> impl Iterator<Item = &PodName> {
+    let is_in_network = move |address: &IpAddr| world.networks.containing(*address).is_some();
+    let has_interface =
+        move |pod: &PodName| world.workloads.endpoints().any(|attached| attached.endpoint.pod == *pod);
+    let pods = world.workloads.running().filter(move |(_, addresses)| addresses.iter().any(is_in_network));
+    pods.map(|(pod, _)| pod).filter(move |pod| !has_interface(pod))
+}
+
+/// Returns true if the World has the object with this key.
+pub fn has_object(world: &World, key: &ObjectKey) -> bool {
+    match Update::deleted(key.clone()) {
+        Update::Network(name, _) => world.networks.get(&name).is_some(),
+        Update::Policy(name, _) => world.policy.network_policy(&name).is_some(),
+        Update::Namespace(name, _) => world.workloads.namespace(&name).is_some(),
+        Update::Pod(name, _) => world.workloads.pod(&name).is_some(),
+        Update::ServiceAccount(name, _) => world.workloads.service_account(&name).is_some(),
+        Update::PolicyObject(kind, name, _) => world.policy.object(kind, &name).is_some(),
+        _ => world.objects.get(key).is_some(),
+    }
+}
+
+/// What is shown where networks or families reach a peer by several paths: the one with the most better ones.
+pub fn worst(reach: &[PeerRoutes]) -> Option<&PeerRoutes> {
+    // Of equals the first.
+    reach.iter().rev().max_by_key(|reach| (reach.selected.path, reach.rejected.len()))
+}
+
+/// The answer to the runtime for an interface that is in the kernel, without name servers.
+pub fn added(choice: &EndpointChoice) -> Added {
+    let endpoint = &choice.endpoint;
+    let pairs = || endpoint.addresses.iter().copied().zip(&choice.networks);
+    Added {
+        host: Interface { name: endpoint.link.clone(), mac: host_mac(endpoint.mac) },
+        container: Interface { name: endpoint.interface().clone(), mac: endpoint.mac },
+        mtu: choice.mtu,
+        ips: pairs().map(|(address, network)| added_ip(address, network)).collect(),
+        routes: pairs()
+            .flat_map(|(_, network)| {
+                let gw = network.gateway;
+                routes_of(endpoint, network).map(move |dst| AddedRoute { dst, gw })
+            })
+            .collect(),
+        name_servers: Vec::new(),
+    }
+}
+
+fn added_ip(address: IpAddr, network: &PodNetwork) -> AddedIp {
+    AddedIp { address: pod_address(address, network), gateway: network.gateway }
+}
+
+/// Reports a route without saying what it is for, or who it was learned from.
+pub fn report_route(route: &Route, installed: bool) -> RouteRow {
+    let next_hop =
+        |hop: &NextHop| NextHopRow { gateway: hop.gateway, dev: hop.link.clone(), weight: hop.weight.get() };
+    RouteRow {
+        dst: route.dst,
+        via: route.next_hops().first().map(|hop| hop.gateway),
+        dev: route.links().next().cloned(),
+        purpose: String::new(),
+        installed,
+        next_hops: route.next_hops().iter().map(next_hop).collect(),
+        sources: Vec::new(),
+    }
+}
+
+fn sorted<T, K: Ord>(mut rows: Vec<T>, key: impl Fn(&T) -> K) -> Vec<T> {
+    rows.sort_by_key(key);
+    rows
+}

@@ -13,8 +13,8 @@ use tartan_api::rpc::Request;
 use tartan_api::verb::{GraphEdge, LintRow, Plan};
 use tartan_objects::object::Object;
 use tartan_policy::analysis::{
-    Finding, MOST_GROUPS, Site, differences, edges as edges_of, groups_left_out, lint as lint_of, unmatched,
-    words as words_of,
+    Finding, MAX_GROUPS, OfflineCluster, differences, edges as edges_of, groups_left_out, lint as lint_of,
+    name_sample_addresses as words_of, unmatched,
 };
 use tartan_policy::form::PolicyId;
 
@@ -68,7 +68,7 @@ fn warn(LintRow { rule, message, .. }: &LintRow) {
 fn warn_if_incomplete(left_out: u64) {
     if left_out > 0 {
         say(format_args!(
-            "warning: the graph is incomplete: {left_out} groups were left out, as only {MOST_GROUPS} are analyzed"
+            "warning: the graph is incomplete: {left_out} groups were left out, as only {MAX_GROUPS} are analyzed"
         ));
     }
 }
@@ -82,11 +82,11 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
         return agent()?.ask(&Request::Lint);
     }
     let Manifest { objects, documents, .. } = files::read_with_documents(&objects.files)?;
-    let site = Site::new(&objects);
+    let site = OfflineCluster::new(&objects);
     let called = |policy: &PolicyId, rule| site.rule_name(policy, rule);
     let has_pods = objects.iter().any(|object| matches!(object, Object::Pod(_)));
     let is_judged = |finding: &Finding| {
-        has_pods || finding.selector.as_ref().is_none_or(|selector| site.is_about_hosts(selector))
+        has_pods || finding.selector.as_ref().is_none_or(|selector| site.targets_host_endpoints(selector))
     };
     let (judged, others): (Vec<Finding>, Vec<Finding>) =
         site.survey(lint_of).into_iter().partition(is_judged);
@@ -149,7 +149,7 @@ pub(crate) fn test(
 /// Who says what becomes of a connection.
 enum Judge {
     Agent(Agent),
-    Site(Box<Site>),
+    Site(Box<OfflineCluster>),
 }
 
 impl Judge {
@@ -168,6 +168,6 @@ impl Judge {
     }
 }
 
-fn site(files: &[PathBuf]) -> Result<Site, BadInput> {
-    Ok(Site::new(&files::read_offline(files)?))
+fn site(files: &[PathBuf]) -> Result<OfflineCluster, BadInput> {
+    Ok(OfflineCluster::new(&files::read_offline(files)?))
 }

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Setting, UninstallPlan, Uninstalled};
-use tartan_kernel::{Remains, sysctl};
+use tartan_kernel::{Leftovers, sysctl};
 
 use crate::args::{Shared, Uninstall};
 use crate::output::{Output, json, print, print_text, say, say_part};
@@ -98,7 +98,7 @@ fn told(shared: &Shared, outcome: &Uninstalled) -> Result<ExitCode> {
 }
 
 fn plan(places: &Places, agent: &Agent) -> Result<UninstallPlan> {
-    let mut kernel = Remains::open(places.pins.clone())
+    let mut kernel = Leftovers::open(places.pins.clone())
         .context("cannot read the kernel's state; run tartan uninstall as root")?;
     let found = kernel.find().context("cannot read what is in the kernel")?;
     let files = Files::find(places);
@@ -156,7 +156,7 @@ fn carry_out(places: &Places, outcome: &mut Uninstalled) {
 }
 
 fn clear_kernel(places: &Places, outcome: &mut Uninstalled) {
-    let mut kernel = match Remains::open(places.pins.clone()) {
+    let mut kernel = match Leftovers::open(places.pins.clone()) {
         Ok(kernel) => kernel,
         Err(error) => return outcome.failed.push(format!("the kernel: {error}")),
     };
@@ -165,7 +165,7 @@ fn clear_kernel(places: &Places, outcome: &mut Uninstalled) {
             Ok(found) => found,
             Err(error) => return outcome.failed.push(format!("the kernel: {error}")),
         };
-        let answers = kernel.take_away(&found);
+        let answers = kernel.remove(&found);
         for (remain, answer) in found.iter().zip(answers) {
             match answer {
                 Ok(()) => outcome.removed.push(remain.to_string()),
@@ -189,7 +189,7 @@ fn put_back(places: &Places, outcome: &mut Uninstalled) {
     };
     outcome.kept.extend(Forwarding::find(places).keep(&mut saved));
     for saved in saved {
-        match sysctl::give_back(&places.settings, &saved) {
+        match sysctl::restore(&places.settings, &saved) {
             Ok(None) => {}
             Ok(Some(now)) => outcome.restored.push(Setting { key: saved.key, now, then: saved.old }),
             Err(error) => outcome.failed.push(format!("setting {}: {error}", saved.key)),

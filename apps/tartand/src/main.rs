@@ -230,7 +230,7 @@ fn open_kernel(config: &Config) -> anyhow::Result<Kernel> {
         Kernel::open(Marks::Node).context("cannot talk to the kernel; tartand needs to be root")?;
     kernel.use_sysctls_below(config.sysctl_dir.clone());
     kernel.save_settings_in(config.state_dir.join("sysctls.json"));
-    kernel.note_forwarding_in(config.run_dir.join("forwarding"));
+    kernel.record_forwarding_in(config.run_dir.join("forwarding"));
     let pins = Pins::new(&config.run_dir, config.bpf_dir.clone());
     if config.guards == Guards::Bpf {
         match kernel.use_programs(pins.clone()) {

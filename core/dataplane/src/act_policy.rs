@@ -1,6 +1,6 @@
 //! The table of policies in the kernel made of data: what refers to something needs it, and keeps it from going.
 
-use crate::policy::{Direction, Identity, IdentityId, Open, PeerSetId, PolicyKey, PolicyRow, Stage};
+use crate::policy::{Direction, FailsafeRule, Identity, IdentityId, PeerSetId, PolicyKey, PolicyRow, Stage};
 use crate::{KernelState, Key, Row, StepError};
 
 /// `EBUSY` (errno(3)).
@@ -10,8 +10,8 @@ impl KernelState {
     /// A verdict names its chain, a rule its map (net/netfilter/nf_tables_api.c, `nft_verdict_init`; ENOENT).
     pub(crate) fn put_policy(&mut self, row: &PolicyRow) -> Result<(), StepError> {
         let needs = match row {
-            PolicyRow::Judge(judge) => {
-                let row = PolicyRow::Judge(crate::policy::Judge { intact: true, ..judge.clone() });
+            PolicyRow::Table(judge) => {
+                let row = PolicyRow::Table(crate::policy::PolicyTable { intact: true, ..judge.clone() });
                 self.rows.insert(Row::Policy(row));
                 return Ok(());
             }
@@ -19,23 +19,23 @@ impl KernelState {
             PolicyRow::PeerSet(remotes) => remotes.address_sets().map(PolicyKey::AddressSet).collect(),
             PolicyRow::PeerSetEntry(member) => vec![PolicyKey::PeerSet(member.set)],
             PolicyRow::Identity(identity) => remotes_of(identity).map(PolicyKey::PeerSet).collect(),
-            PolicyRow::Judged(judged) => {
+            PolicyRow::AddressBinding(judged) => {
                 self.find_identities(Stage::Local, judged.direction, [judged.identity])?;
                 Vec::new()
             }
-            PolicyRow::HostJudged(judged) => {
+            PolicyRow::HostBinding(judged) => {
                 self.find_identities(judged.stage, judged.direction, judged.identities())?;
                 self.find_stage(|stage| *stage == judged.stage)?;
                 Vec::new()
             }
-            PolicyRow::Open(open) => {
+            PolicyRow::Failsafe(open) => {
                 self.find_stage(|_| true)?;
                 self.find_room(open)?;
                 Vec::new()
             }
         };
         let there = |key: &PolicyKey| self.rows.policy(*key).is_some();
-        if !there(&PolicyKey::Judge) || !needs.iter().all(there) {
+        if !there(&PolicyKey::Table) || !needs.iter().all(there) {
             return Err(StepError::NoRuleset);
         }
         if let PolicyRow::Identity(identity) = row
@@ -49,7 +49,7 @@ impl KernelState {
 
     /// A chain that something leads to stays (`nf_tables_delchain`); maps go with what is in them.
     pub(crate) fn remove_policy(&mut self, key: PolicyKey) -> Result<(), StepError> {
-        if key != PolicyKey::Judge {
+        if key != PolicyKey::Table {
             self.refuse_if_used(key)?;
         }
         self.forget_with(key);
@@ -70,17 +70,17 @@ impl KernelState {
 
     /// Links of the node have their maps only at the stages that the table has.
     fn find_stage(&self, is_it: impl Fn(&Stage) -> bool) -> Result<(), StepError> {
-        let has_it = match self.rows.policy(PolicyKey::Judge) {
-            Some(PolicyRow::Judge(judge)) => judge.stages.iter().any(is_it),
+        let has_it = match self.rows.policy(PolicyKey::Table) {
+            Some(PolicyRow::Table(judge)) => judge.stages.iter().any(is_it),
             _ => false,
         };
         if has_it { Ok(()) } else { Err(StepError::NoRuleset) }
     }
 
     /// Ranges of one set share nothing (net/netfilter/nft_set_pipapo.c, `nft_pipapo_insert`).
-    fn find_room(&self, open: &Open) -> Result<(), StepError> {
+    fn find_room(&self, open: &FailsafeRule) -> Result<(), StepError> {
         let shares = |row: &PolicyRow| match row {
-            PolicyRow::Open(other) => other != open && other.overlaps(open),
+            PolicyRow::Failsafe(other) => other != open && other.overlaps(open),
             _ => false,
         };
         if self.rows.policies().any(shares) { Err(StepError::Exists) } else { Ok(()) }
@@ -101,8 +101,8 @@ impl KernelState {
             (PolicyRow::Identity(identity), PolicyKey::PeerSet(id)) => {
                 remotes_of(identity).any(|remotes| remotes == id)
             }
-            (PolicyRow::Judged(judged), PolicyKey::Identity(id)) => judged.identity == id,
-            (PolicyRow::HostJudged(judged), PolicyKey::Identity(id)) => {
+            (PolicyRow::AddressBinding(judged), PolicyKey::Identity(id)) => judged.identity == id,
+            (PolicyRow::HostBinding(judged), PolicyKey::Identity(id)) => {
                 judged.identities().any(|identity| identity == id)
             }
             _ => false,

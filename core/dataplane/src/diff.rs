@@ -9,7 +9,7 @@ use crate::policy::{PolicyKey, PolicyRow};
 use crate::{ForeignLink, KernelState, Key, Link, LinkKind, Row, Rows, Step};
 
 /// The key of the table of policies.
-const JUDGE: Key = Key::Policy(PolicyKey::Judge);
+const JUDGE: Key = Key::Policy(PolicyKey::Table);
 
 /// What has to be done to `have` so that it has `want`: first built from the ground up, then cleared from the roof
 /// down. Settings are set and never taken back; what stands on a link that goes is left to go with it.
@@ -196,8 +196,8 @@ impl<'a> Comparison<'a> {
             Row::Element(element) => {
                 element.value.is_exclusive() && self.want.get(key).is_none() && !self.ruleset_removed()
             }
-            Row::Policy(PolicyRow::Open(_)) => {
-                self.want.get(key).is_none() && self.want.policy(PolicyKey::Judge).is_some()
+            Row::Policy(PolicyRow::Failsafe(_)) => {
+                self.want.get(key).is_none() && self.want.policy(PolicyKey::Table).is_some()
             }
             _ => false,
         };
@@ -256,12 +256,12 @@ impl<'a> Comparison<'a> {
     fn goes_with_policy(&self, key: PolicyKey) -> bool {
         let unwanted = |key: PolicyKey| self.want.policy(key).is_none();
         match key {
-            PolicyKey::Judge => false,
+            PolicyKey::Table => false,
             PolicyKey::PeerSetEntry(remotes, _) => {
                 let remotes = PolicyKey::PeerSet(remotes);
-                unwanted(PolicyKey::Judge) || unwanted(remotes) && self.have.policy(remotes).is_some()
+                unwanted(PolicyKey::Table) || unwanted(remotes) && self.have.policy(remotes).is_some()
             }
-            _ => unwanted(PolicyKey::Judge),
+            _ => unwanted(PolicyKey::Table),
         }
     }
 

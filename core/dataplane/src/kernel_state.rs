@@ -104,7 +104,7 @@ impl KernelState {
     /// What goes with a row of the table of policies: all others with the table, members with their remotes.
     pub(crate) fn forget_with(&mut self, key: PolicyKey) {
         let gone: Vec<Key> = match key {
-            PolicyKey::Judge => self.rows.policy_keys().cloned().collect(),
+            PolicyKey::Table => self.rows.policy_keys().cloned().collect(),
             PolicyKey::PeerSet(remotes) => self.rows.member_keys(remotes).cloned().collect(),
             _ => Vec::new(),
         };

@@ -8,7 +8,7 @@
 //! who has an address of its own before the others do. What was allowed bears the epoch in its conntrack mark and is not
 //! asked again until the epoch changes.
 //!
-//! Links of the node itself lead to identities, too, at stages of their own ([`HostJudged`]).
+//! Links of the node itself lead to identities, too, at stages of their own ([`HostBinding`]).
 
 mod hosts;
 
@@ -19,9 +19,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tartan_model::{Cidr, IfName, Mac};
-pub use tartan_model::{Direction, Judgement, Stage};
+pub use tartan_model::{Direction, Stage, StageVerdict};
 
-pub use hosts::{HostJudged, Open};
+pub use hosts::{FailsafeRule, HostBinding};
 
 /// The name of the table, of family inet.
 pub const TABLE: &str = "tartan-policy";
@@ -100,7 +100,8 @@ impl fmt::Display for AddressSetId {
 #[serde(rename_all = "lowercase")]
 pub enum PolicyRow {
     /// The table with all that is constant in it, and the epoch of now.
-    Judge(Judge),
+    #[serde(rename = "judge")]
+    Table(PolicyTable),
     /// Addresses that several rules name together.
     AddressSet(AddressSet),
     /// Other ends that are told apart by their address.
@@ -110,20 +111,23 @@ pub enum PolicyRow {
     /// Pods that no policy tells apart, in one direction.
     Identity(Identity),
     /// An address that is judged in one direction: of a local pod, or of one elsewhere that receives from local pods.
-    Judged(Judged),
+    #[serde(rename = "judged")]
+    AddressBinding(AddressBinding),
     /// An address of a local pod.
     Own(Own),
     /// The MAC address of a bridged pod whose policies this table has. Stray frames of other senders are dropped.
     Station(Mac),
     /// A link of the node, or all others, at a stage in a direction.
-    HostJudged(HostJudged),
+    #[serde(rename = "hostjudged")]
+    HostBinding(HostBinding),
     /// Connections of the node that pass whatever policies say.
-    Open(Open),
+    #[serde(rename = "open")]
+    Failsafe(FailsafeRule),
 }
 
 /// The table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Judge {
+pub struct PolicyTable {
     /// Whether what is constant is as it was written (see [`crate::Ruleset::intact`]).
     pub intact: bool,
     /// The epoch of now.
@@ -154,9 +158,9 @@ pub struct PeerSet {
     /// What leads there is logged when it begins.
     pub is_logged: bool,
     /// Ranges of addresses, first and last, of one family each, in order; no two share an address. None if there are tiers.
-    pub ranges: Vec<(IpAddr, IpAddr, Judgement)>,
+    pub ranges: Vec<(IpAddr, IpAddr, StageVerdict)>,
     /// What becomes of all others. If there are tiers it is the end of the last.
-    pub otherwise: Judgement,
+    pub otherwise: StageVerdict,
     /// Tiers that ask for sets of addresses, one after the other. The last passes nothing on.
     pub tiers: Vec<PeerTier>,
 }
@@ -165,9 +169,9 @@ pub struct PeerSet {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerTier {
     /// Sets of addresses in the order in which they are asked, and what becomes of those in it; None is the next tier.
-    pub steps: Vec<(AddressSetId, Option<Judgement>)>,
+    pub steps: Vec<(AddressSetId, Option<StageVerdict>)>,
     /// What becomes of all others; None is the next tier.
-    pub end: Option<Judgement>,
+    pub end: Option<StageVerdict>,
 }
 
 /// An other end.
@@ -178,7 +182,7 @@ pub struct PeerSetEntry {
     /// Its address.
     pub address: IpAddr,
     /// What becomes of it.
-    pub judgement: Judgement,
+    pub judgement: StageVerdict,
 }
 
 /// An identity.
@@ -222,7 +226,7 @@ impl PortClass {
 
 /// An address that is judged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Judged {
+pub struct AddressBinding {
     /// The direction.
     pub direction: Direction,
     /// The address.
@@ -250,7 +254,8 @@ pub struct Own {
 #[serde(rename_all = "lowercase")]
 pub enum PolicyKey {
     /// There is one table.
-    Judge,
+    #[serde(rename = "judge")]
+    Table,
     /// By their kind.
     AddressSet(AddressSetId),
     /// By their kind.
@@ -260,32 +265,35 @@ pub enum PolicyKey {
     /// By its kind.
     Identity(IdentityId),
     /// By address and direction.
-    Judged(IpAddr, Direction),
+    #[serde(rename = "judged")]
+    AddressBinding(IpAddr, Direction),
     /// By address.
     Own(IpAddr),
     /// By MAC address.
     Station(Mac),
     /// By stage, direction and link, behind whose name come zeros; only zeros are all others.
-    HostJudged(Stage, Direction, [u8; IfName::MAX]),
+    #[serde(rename = "hostjudged")]
+    HostBinding(Stage, Direction, [u8; IfName::MAX]),
     /// By all that it is.
-    Open(Direction, Cidr, u8, Option<u16>),
+    #[serde(rename = "open")]
+    Failsafe(Direction, Cidr, u8, Option<u16>),
 }
 
 impl PolicyRow {
     /// Its key.
     pub fn key(&self) -> PolicyKey {
         match self {
-            PolicyRow::Judge(_) => PolicyKey::Judge,
+            PolicyRow::Table(_) => PolicyKey::Table,
             PolicyRow::AddressSet(row) => PolicyKey::AddressSet(row.id),
             PolicyRow::PeerSet(row) => PolicyKey::PeerSet(row.id),
             PolicyRow::PeerSetEntry(row) => PolicyKey::PeerSetEntry(row.set, row.address),
             PolicyRow::Identity(row) => PolicyKey::Identity(row.id),
-            PolicyRow::Judged(row) => PolicyKey::Judged(row.address, row.direction),
+            PolicyRow::AddressBinding(row) => PolicyKey::AddressBinding(row.address, row.direction),
             PolicyRow::Own(row) => PolicyKey::Own(row.address),
             PolicyRow::Station(mac) => PolicyKey::Station(*mac),
-            PolicyRow::HostJudged(row) => row.key(),
-            PolicyRow::Open(Open { direction, peers, protocol, port }) => {
-                PolicyKey::Open(*direction, *peers, *protocol, *port)
+            PolicyRow::HostBinding(row) => row.key(),
+            PolicyRow::Failsafe(FailsafeRule { direction, peers, protocol, port }) => {
+                PolicyKey::Failsafe(*direction, *peers, *protocol, *port)
             }
         }
     }
@@ -301,7 +309,7 @@ impl PeerSet {
 impl fmt::Display for PolicyRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PolicyRow::Judge(row) => {
+            PolicyRow::Table(row) => {
                 write!(f, "policy epoch {}", row.epoch.number())?;
                 write!(f, "{}", if row.stages.is_empty() { "" } else { " with the node's own links" })?;
                 write!(f, "{}", if row.intact { "" } else { " of somebody else's making" })
@@ -315,7 +323,7 @@ impl fmt::Display for PolicyRow {
                 write!(f, "policy remotes {} {} {}", row.set, row.judgement, row.address)
             }
             PolicyRow::Identity(row) => row.fmt(f),
-            PolicyRow::Judged(row) => {
+            PolicyRow::AddressBinding(row) => {
                 write!(f, "policy {} {} as {}{}", row.direction, row.address, row.identity, by(&row.about))
             }
             PolicyRow::Own(row) => {
@@ -323,8 +331,8 @@ impl fmt::Display for PolicyRow {
                 write!(f, "{}", if row.is_judged_to_node { " also towards its node" } else { "" })
             }
             PolicyRow::Station(mac) => write!(f, "policy station {mac}"),
-            PolicyRow::HostJudged(row) => row.fmt(f),
-            PolicyRow::Open(row) => row.fmt(f),
+            PolicyRow::HostBinding(row) => row.fmt(f),
+            PolicyRow::Failsafe(row) => row.fmt(f),
         }
     }
 }
@@ -350,7 +358,7 @@ impl fmt::Display for PeerSet {
 }
 
 /// What a rule or a tier comes to.
-fn word(judgement: Option<Judgement>) -> String {
+fn word(judgement: Option<StageVerdict>) -> String {
     judgement.map_or_else(|| "pass".into(), |judgement| judgement.to_string())
 }
 

@@ -211,7 +211,7 @@ impl Rows {
 
     /// The keys of the whole table of policies, in order.
     pub fn policy_keys(&self) -> impl Iterator<Item = &Key> {
-        let rows = self.entries_from(Key::Policy(PolicyKey::Judge));
+        let rows = self.entries_from(Key::Policy(PolicyKey::Table));
         rows.map(|(key, _)| key).take_while(|key| matches!(key, Key::Policy(_)))
     }
 
@@ -234,7 +234,7 @@ impl Rows {
 
     /// All rows of the table of policies, in order.
     pub fn policies(&self) -> impl Iterator<Item = &PolicyRow> {
-        let rows = self.entries_from(Key::Policy(PolicyKey::Judge));
+        let rows = self.entries_from(Key::Policy(PolicyKey::Table));
         rows.map_while(|(_, row)| if let Row::Policy(row) = row { Some(row) } else { None })
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tartan_model::{InterfaceAddress, NodeId, NodeName};
-use tartan_policy::Touched;
+use tartan_policy::CacheInvalidation;
 
 use crate::policy::state::PolicyInputs;
 use crate::{
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Returns and clears the changes that invalidate cached answers to proxies.
-    pub fn take_touched(&mut self) -> Touched {
+    pub fn take_touched(&mut self) -> CacheInvalidation {
         self.policy.take_touched()
     }
 

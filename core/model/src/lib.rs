@@ -37,4 +37,4 @@ pub use pool::{
 pub use protocol::{InvalidProtocol, ProtocolNumber};
 pub use sleeve::{Cipher, NoPublicKey, PublicKey, SleeveEnd};
 pub use uplink::{ChoiceError, IfPattern, NoUplink, PatternError, RouterLink, Uplink, UplinkChoice};
-pub use verdict::{Direction, Judgement, Stage, Verdict};
+pub use verdict::{Direction, Stage, StageVerdict, Verdict};

@@ -51,7 +51,7 @@ pub enum Verdict {
 /// What a stage says of a connection. Of two the stricter is the greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Judgement {
+pub enum StageVerdict {
     /// It may be.
     Allow,
     /// Later stages decide. Only [`Stage::BeforeDnat`] and [`Stage::Untracked`] end so.
@@ -60,11 +60,11 @@ pub enum Judgement {
     Deny,
 }
 
-impl From<Verdict> for Judgement {
-    fn from(verdict: Verdict) -> Judgement {
+impl From<Verdict> for StageVerdict {
+    fn from(verdict: Verdict) -> StageVerdict {
         match verdict {
-            Verdict::Allow => Judgement::Allow,
-            Verdict::Deny => Judgement::Deny,
+            Verdict::Allow => StageVerdict::Allow,
+            Verdict::Deny => StageVerdict::Deny,
         }
     }
 }
@@ -87,12 +87,12 @@ impl fmt::Display for Verdict {
     }
 }
 
-impl fmt::Display for Judgement {
+impl fmt::Display for StageVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Judgement::Allow => "allow",
-            Judgement::Undecided => "undecided",
-            Judgement::Deny => "deny",
+            StageVerdict::Allow => "allow",
+            StageVerdict::Undecided => "undecided",
+            StageVerdict::Deny => "deny",
         })
     }
 }

@@ -428,7 +428,7 @@ impl ClusterNetwork {
 
 impl Network {
     /// Whether egress policies hold towards a pod's own node.
-    pub fn judges_egress_to_node(&self) -> bool {
+    pub fn has_policy_to_node(&self) -> bool {
         self.policy && self.egress_to_node == Some(EgressToNode::Policy)
     }
 

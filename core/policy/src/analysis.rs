@@ -12,10 +12,10 @@ mod graph;
 mod groups;
 mod interner;
 mod lint;
+mod offline;
 mod pairs;
 mod rows;
 mod sides;
-mod site;
 mod spans;
 mod unmatched;
 
@@ -26,17 +26,17 @@ use tartan_model::{Direction, Family, Verdict};
 use crate::form::PolicyId;
 use crate::{Rulebook, Selector};
 
-pub use address_names::{Words, words};
-pub use differences::{differences, differences_beside_open_ports};
+pub use address_names::{AddressNames, name_sample_addresses};
+pub use differences::{differences, differences_with_open_ports};
 pub use graph::edges;
 pub use groups::groups_left_out;
 pub use lint::lint;
+pub use offline::{OfflineCluster, UnknownParty};
 pub use rows::RuleNames;
-pub use site::{Site, UnknownParty};
 pub use unmatched::unmatched;
 
 /// Maximum number of groups per address family that the analysis compares or draws.
-pub const MOST_GROUPS: usize = 1_000;
+pub const MAX_GROUPS: usize = 1_000;
 
 /// A pod, a node or an IP address that can be the client or the server of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,12 +58,12 @@ pub struct Survey<'a, K> {
     /// All clients and servers to consider. Their names are unique.
     pub parties: &'a [Party],
     /// Given a client address and a server address, returns the ends at which policy is evaluated.
-    pub asked: &'a dyn Fn(IpAddr, IpAddr) -> AskedEnds,
+    pub evaluated_ends: &'a dyn Fn(IpAddr, IpAddr) -> EvaluatedEnds,
 }
 
 /// The ends of a connection at which policy is evaluated. `C` identifies a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AskedEnds<C = IpAddr> {
+pub enum EvaluatedEnds<C = IpAddr> {
     /// No policy is evaluated, so the connection is always allowed.
     Neither,
     /// Only the client's egress policy is evaluated.
@@ -94,7 +94,7 @@ pub struct DecidingRule {
 pub struct Differences {
     /// Connections whose verdict would change.
     pub changes: Vec<Change>,
-    /// Number of groups that were not compared because they exceed [`MOST_GROUPS`].
+    /// Number of groups that were not compared because they exceed [`MAX_GROUPS`].
     pub left_out: u64,
 }
 
@@ -112,12 +112,12 @@ pub struct Change {
     /// The verdict under the new policies.
     pub after: Verdict,
     /// The HTTP requests that the current policies allow, such as `GET /api/**`. Empty if requests are not restricted.
-    pub calls_before: Vec<String>,
+    pub requests_before: Vec<String>,
     /// The HTTP requests that the new policies allow. Empty if requests are not restricted.
-    pub calls_after: Vec<String>,
+    pub requests_after: Vec<String>,
     /// The rule that decides under the new policies. None if no rule decides, in which case the connections are
     /// allowed.
-    pub by: Option<DecidingRule>,
+    pub decided_by: Option<DecidingRule>,
 }
 
 /// A lint finding: a policy or rule that probably does not do what its author intended.
@@ -145,5 +145,5 @@ pub struct Edge {
     /// Server port ranges, encoded as in [`Change::ports`].
     pub ports: Vec<(u16, u16)>,
     /// The allowed HTTP requests, such as `GET /api/**`. Empty if requests are not restricted.
-    pub calls: Vec<String>,
+    pub requests: Vec<String>,
 }

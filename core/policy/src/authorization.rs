@@ -14,10 +14,10 @@ use tartan_objects::istio::{
 };
 
 use crate::Selector;
-use crate::call::without_escapes;
-use crate::form::{Action, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, TCP, Tier, Traffic};
+use crate::form::{Action, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, TCP, Tier, Traffic};
 use crate::kubernetes::with_labels;
 use crate::labels::{ACCOUNT, NAMESPACE, NAMESPACE_PREFIX};
+use crate::request::decode_path_patterns;
 use crate::services::Services;
 use crate::{kubernetes, waypoint};
 
@@ -83,7 +83,7 @@ fn proxy_ports(number: usize) -> Rule {
     let has_proxy = Selector::Is(PROXY_LABEL.into(), ISTIO.into());
     Rule {
         traffic: Some(vec![Traffic { protocol: TCP, server, client: PortSet::default() }]),
-        own: Some(Remote { selector: Some(has_proxy), pods_only: true, ..Remote::default() }),
+        own: Some(PeerMatch { selector: Some(has_proxy), pods_only: true, ..PeerMatch::default() }),
         ..Rule::new(number, Action::Pass)
     }
 }
@@ -120,7 +120,10 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
         return one_of(spec.target_refs.iter().filter_map(pods).collect());
     }
     if namespace.as_str() != ROOT_NAMESPACE {
-        return Some(with_labels(&spec.selector, kubernetes::within(namespace, waypoint::of_none())));
+        return Some(with_labels(
+            &spec.selector,
+            kubernetes::within(namespace, waypoint::non_waypoint_pods()),
+        ));
     }
     let own_or_inherited = |(label, value, (key, opt_out)): (&str, Option<&str>, Label)| {
         let has = |label: String| match value {
@@ -134,14 +137,14 @@ fn subject(spec: &AuthorizationSpec, namespace: &Name, services: &Services) -> O
         [own, has(format!("{NAMESPACE_PREFIX}{label}")).and(not_opted_out)]
     };
     let in_mesh = Selector::Or(MESH_LABELS.into_iter().flat_map(own_or_inherited).collect());
-    let in_mesh = Selector::Has(NAMESPACE.into()).and(in_mesh).and(waypoint::of_none());
+    let in_mesh = Selector::Has(NAMESPACE.into()).and(in_mesh).and(waypoint::non_waypoint_pods());
     Some(with_labels(&spec.selector, in_mesh))
 }
 
 /// The conditions that one `source` of a rule places on the client.
 struct Client {
     /// Condition for a client that is identified by its address.
-    remote: Remote,
+    remote: PeerMatch,
     /// Condition for a client that is identified by its certificate. None unless the source requires a principal,
     /// service account or namespace.
     certificate: Option<Selector>,
@@ -161,7 +164,7 @@ fn rules(rule: &Rule, written: &AuthorizationRule, spec: &AuthorizationSpec, nam
         let traffic = traffic(operation, rule.action, spec.target_refs.is_empty());
         let base_rule = |source_needs_istio: bool| Rule {
             traffic: Some(vec![traffic.clone()]),
-            call: call(operation, needs_istio || source_needs_istio),
+            request: call(operation, needs_istio || source_needs_istio),
             ..rule.clone()
         };
         if clients.is_empty() {
@@ -169,14 +172,14 @@ fn rules(rule: &Rule, written: &AuthorizationRule, spec: &AuthorizationSpec, nam
         }
         for source_needs_istio in [false, true] {
             let alike = || clients.iter().filter(move |client| client.needs_istio == source_needs_istio);
-            let remotes: Vec<Remote> = alike().map(|client| client.remote.clone()).collect();
+            let remotes: Vec<PeerMatch> = alike().map(|client| client.remote.clone()).collect();
             let base_rule = base_rule(source_needs_istio);
             let by_certificate = alike().filter_map(|client| {
                 Some(base_rule.by_certificate(&client.remote, client.certificate.clone()?))
             });
             let by_certificate: Vec<Rule> = by_certificate.collect();
             if !remotes.is_empty() {
-                rules.push(Rule { remotes: Some(remotes), ..base_rule });
+                rules.push(Rule { peers: Some(remotes), ..base_rule });
             }
             rules.extend(by_certificate);
         }
@@ -215,7 +218,7 @@ fn call(operation: &Operation, needs_istio: bool) -> Option<Arc<CallMatch>> {
         hosts: texts(&operation.hosts, &operation.not_hosts, |host| pattern(&host.to_ascii_lowercase())),
         is_left_to_istio: needs_istio || !operation.others.is_empty(),
     };
-    (request_match != CallMatch::default()).then(|| Arc::new(without_escapes(request_match)))
+    (request_match != CallMatch::default()).then(|| Arc::new(decode_path_patterns(request_match)))
 }
 
 fn pattern(text: &str) -> Pattern {
@@ -261,7 +264,7 @@ fn client(source: &Source, namespace: &Name) -> Client {
     });
     let nets = (!source.ip_blocks.is_empty()).then(|| source.ip_blocks.clone());
     let not_nets = source.not_ip_blocks.clone();
-    let remote = Remote { selector, not_selector, nets, not_nets, pods_only: true };
+    let remote = PeerMatch { selector, not_selector, nets, not_nets, pods_only: true };
     Client { remote, certificate, needs_istio }
 }
 

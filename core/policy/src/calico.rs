@@ -12,11 +12,11 @@ use tartan_objects::call::CallMatch;
 use tartan_objects::policy::{Direction as Type, Ports as WrittenPorts};
 
 use crate::Selector;
-use crate::call::without_escapes;
-use crate::form::{Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic};
+use crate::form::{PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::kubernetes::{ports, within};
 use crate::labels::{ACCOUNT, ACCOUNT_PREFIX, NAMESPACE, NAMESPACE_PREFIX};
 use crate::ports::{ICMP, WITH_PORTS};
+use crate::request::decode_path_patterns;
 use crate::services::Services;
 
 /// Translates a policy to the internal form. Set `has_certificates` in a service mesh, where a certificate can also
@@ -111,7 +111,7 @@ fn by_certificate(rule: &Rule, client: &EntityRule) -> Option<Rule> {
     let has_other_conditions =
         client.selector.is_some() || client.not_selector.is_some() || client.services.is_some();
     client.service_accounts.as_ref().filter(|_| !has_other_conditions)?;
-    let remote = rule.remotes.as_ref()?.first()?;
+    let remote = rule.peers.as_ref()?.first()?;
     Some(rule.by_certificate(remote, remote.selector.clone()?))
 }
 
@@ -133,12 +133,12 @@ fn rule(
         not_protocol: written.not_protocol.map(|ProtocolNumber(number)| number),
         traffic: traffic(written),
         own: remote(own, namespace),
-        remotes: remote(peer, namespace).map(|remote| vec![remote]),
-        call: written.http.as_ref().map(|http| Arc::new(without_escapes(CallMatch::from(http)))),
+        peers: remote(peer, namespace).map(|remote| vec![remote]),
+        request: written.http.as_ref().map(|http| Arc::new(decode_path_patterns(CallMatch::from(http)))),
         ..Rule::new(number, written.action.into())
     };
-    let rule = if rule.call.is_some() { rule.about_tcp() } else { rule };
-    let with_peers = |remotes| Rule { remotes: Some(remotes), ..rule.clone() };
+    let rule = if rule.request.is_some() { rule.restricted_to_tcp() } else { rule };
+    let with_peers = |remotes| Rule { peers: Some(remotes), ..rule.clone() };
     if families.is_empty() {
         return vec![with_peers(Vec::new())];
     }
@@ -207,7 +207,7 @@ fn icmp_ports(icmp: &IcmpMatch) -> Ports {
 
 /// Translates the conditions on one end of a connection. Returns None if they match any address. In a namespaced
 /// policy, any label condition limits the match to the policy's namespace, unless there is a namespace selector.
-fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<Remote> {
+fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<PeerMatch> {
     let accounts = end.service_accounts.as_ref().and_then(accounts);
     let not_selector = parsed(end.not_selector.as_ref()).cloned();
     let selector_parts = accounts.into_iter().chain(parsed(end.selector.as_ref()).cloned());
@@ -219,14 +219,14 @@ fn remote(end: &EntityRule, namespace: Option<&Name>) -> Option<Remote> {
         }
         (None, _) => None,
     };
-    let remote = Remote {
+    let remote = PeerMatch {
         selector: of_namespaces.into_iter().chain(selector_parts).reduce(Selector::and),
         not_selector,
         nets: (!end.nets.is_empty()).then(|| end.nets.clone()),
         not_nets: end.not_nets.clone(),
         pods_only: false,
     };
-    (remote != Remote::default()).then_some(remote)
+    (remote != PeerMatch::default()).then_some(remote)
 }
 
 fn accounts(account_match: &ServiceAccountMatch) -> Option<Selector> {

@@ -10,7 +10,7 @@ use tartan_objects::cluster_policy::{
 };
 
 use crate::Selector;
-use crate::form::{Action, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic};
+use crate::form::{Action, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::kubernetes::{of_namespaces, pods, pods_with, traffic};
 use crate::labels::NAMESPACE;
 use crate::ports::WITH_PORTS;
@@ -59,10 +59,10 @@ fn rule(number: usize, written: &ClusterRule) -> Rule {
         (true, _) => Rule {
             traffic: (!written.protocols.is_empty())
                 .then(|| written.protocols.iter().flat_map(of_protocol).collect()),
-            remotes: Some(written.peers.iter().filter_map(remote).collect()),
+            peers: Some(written.peers.iter().filter_map(remote).collect()),
             ..Rule::new(number, written.action.into())
         },
-        (false, RuleAction::Allow) => Rule { remotes: Some(Vec::new()), ..Rule::new(number, Action::Allow) },
+        (false, RuleAction::Allow) => Rule { peers: Some(Vec::new()), ..Rule::new(number, Action::Allow) },
         (false, _) => Rule::new(number, Action::Deny),
     }
 }
@@ -79,11 +79,11 @@ fn of_protocol(protocol: &ClusterProtocol) -> Vec<Traffic> {
     }
 }
 
-fn remote(peer: &ClusterPeer) -> Option<Remote> {
+fn remote(peer: &ClusterPeer) -> Option<PeerMatch> {
     match peer {
         ClusterPeer::Subject(pods) => Some(pods_with(subject(pods))),
         ClusterPeer::Networks(nets) => {
-            Some(Remote { nets: Some(nets.clone()), pods_only: true, ..Remote::default() })
+            Some(PeerMatch { nets: Some(nets.clone()), pods_only: true, ..PeerMatch::default() })
         }
         ClusterPeer::Unknown => None,
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_model::{Cidr, Family};
 
-use crate::form::{Action, Direction, End, NamedPort, Remote};
+use crate::form::{Action, Direction, NamedPort, PeerMatch, TierDefault};
 
 /// The rules that apply to an endpoint's peers in one direction and one port class, grouped by tier.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -23,7 +23,7 @@ pub(crate) struct PeerSetDefinition {
 /// The rules of all policies in one tier.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct TierDefinition {
-    pub(crate) end: End,
+    pub(crate) end: TierDefault,
     /// True if a `Log` rule is reachable in this tier.
     pub(crate) is_logged: bool,
     pub(crate) rules: Vec<RuleDefinition>,
@@ -41,7 +41,7 @@ pub(crate) struct RuleDefinition {
 /// none of `not_ports`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PeerDefinition {
-    pub(crate) remote: Remote,
+    pub(crate) remote: PeerMatch,
     pub(crate) port: Option<NamedPort>,
     pub(crate) not_ports: BTreeSet<NamedPort>,
 }
@@ -91,7 +91,7 @@ impl PeerSetDefinition {
 
 impl TierDefinition {
     /// Returns a tier without rules.
-    pub(crate) fn new(end: End) -> TierDefinition {
+    pub(crate) fn new(end: TierDefault) -> TierDefinition {
         TierDefinition { end, is_logged: false, rules: Vec::new() }
     }
 
@@ -119,8 +119,8 @@ impl TierDefinition {
     /// Drops trailing rules whose action equals the tier's default action.
     fn trim_redundant_rules(mut self) -> TierDefinition {
         let same = match self.end {
-            End::Deny => Action::Deny,
-            End::Pass => Action::Pass,
+            TierDefault::Deny => Action::Deny,
+            TierDefault::Pass => Action::Pass,
         };
         while self.rules.last().is_some_and(|last| last.action == same) {
             self.rules.pop();
@@ -130,12 +130,12 @@ impl TierDefinition {
 
     fn decides_everything(&self) -> bool {
         let is_closed =
-            self.end == End::Deny || self.rules.last().is_some_and(RuleDefinition::matches_any_peer);
+            self.end == TierDefault::Deny || self.rules.last().is_some_and(RuleDefinition::matches_any_peer);
         is_closed && self.rules.iter().all(|rule| rule.action != Action::Pass)
     }
 
     fn has_no_effect(&self) -> bool {
-        self.rules.is_empty() && self.end == End::Pass && !self.is_logged
+        self.rules.is_empty() && self.end == TierDefault::Pass && !self.is_logged
     }
 }
 
@@ -148,7 +148,7 @@ impl RuleDefinition {
 impl PeerDefinition {
     /// Builds a peer condition, restricted to `family` if one is given. Returns `None` if no CIDR is left to match.
     pub(crate) fn new(
-        remote: &Remote,
+        remote: &PeerMatch,
         family: Option<Family>,
         port: Option<NamedPort>,
         not_ports: BTreeSet<NamedPort>,
@@ -164,7 +164,7 @@ impl PeerDefinition {
 
     /// Returns true if the condition matches any peer.
     pub(crate) fn matches_any_peer(&self) -> bool {
-        let Remote { selector, not_selector, nets, not_nets, pods_only: _ } = &self.remote;
+        let PeerMatch { selector, not_selector, nets, not_nets, pods_only: _ } = &self.remote;
         selector.is_none()
             && not_selector.is_none()
             && nets.is_none()
@@ -180,11 +180,11 @@ mod tests {
     use super::*;
 
     fn some(net: &str) -> Option<BTreeSet<Arc<PeerDefinition>>> {
-        let remote = Remote { nets: Some(vec![net.parse().unwrap()]), ..Remote::default() };
+        let remote = PeerMatch { nets: Some(vec![net.parse().unwrap()]), ..PeerMatch::default() };
         Some([Arc::new(PeerDefinition::new(&remote, None, None, BTreeSet::new()).unwrap())].into())
     }
 
-    fn tier(end: End, rules: &[(Action, Option<BTreeSet<Arc<PeerDefinition>>>)]) -> TierDefinition {
+    fn tier(end: TierDefault, rules: &[(Action, Option<BTreeSet<Arc<PeerDefinition>>>)]) -> TierDefinition {
         let mut tier = TierDefinition::new(end);
         rules.iter().for_each(|(action, peers)| tier.add(*action, peers.clone()));
         tier
@@ -197,18 +197,19 @@ mod tests {
         let define = |tiers: &[TierDefinition]| {
             PeerSetDefinition::new(Direction::Ingress, false, false, tiers.to_vec())
         };
-        let short = define(&[tier(End::Deny, &[(Allow, a.clone())])]);
+        let short = define(&[tier(TierDefault::Deny, &[(Allow, a.clone())])]);
         let long = [
-            tier(End::Pass, &[(Pass, None)]),
-            tier(End::Deny, &[(Allow, a.clone()), (Deny, Some(BTreeSet::new())), (Allow, None)]),
-            tier(End::Deny, &[(Allow, None)]),
+            tier(TierDefault::Pass, &[(Pass, None)]),
+            tier(TierDefault::Deny, &[(Allow, a.clone()), (Deny, Some(BTreeSet::new())), (Allow, None)]),
+            tier(TierDefault::Deny, &[(Allow, None)]),
         ];
         assert_ne!(define(&long), short, "the last rule allows everything else");
         let [idle, _, last] = &long;
-        let denies = tier(End::Deny, &[(Allow, a.clone()), (Deny, b.clone()), (Deny, None), (Log, None)]);
+        let denies =
+            tier(TierDefault::Deny, &[(Allow, a.clone()), (Deny, b.clone()), (Deny, None), (Log, None)]);
         assert_eq!(define(&[idle.clone(), denies, last.clone()]), short);
-        let passes = define(&[tier(End::Deny, &[(Pass, a), (Allow, b)]), last.clone()]);
+        let passes = define(&[tier(TierDefault::Deny, &[(Pass, a), (Allow, b)]), last.clone()]);
         assert_eq!(passes.tiers.len(), 2);
-        assert!(!passes.is_logged() && define(&[tier(End::Pass, &[(Log, None)])]).is_logged());
+        assert!(!passes.is_logged() && define(&[tier(TierDefault::Pass, &[(Log, None)])]).is_logged());
     }
 }

@@ -19,7 +19,7 @@ use hashbrown::HashMap;
 use tartan_model::{Cidr, Name, ObjectName};
 
 use crate::address_sets::AddressSets;
-use crate::form::{Direction, Endpoint, NamedPort, Policy, PolicyId, Remote, Stage};
+use crate::form::{Direction, Endpoint, NamedPort, PeerMatch, Policy, PolicyId, Stage};
 use crate::identity::OwnMatch;
 use crate::index::{Index, SelectorId, Slot};
 use crate::labels::{EndpointLabels, LabelMap, Namespaces};
@@ -66,12 +66,12 @@ pub struct Identity {
     /// The peer set for connections that match no port class.
     pub otherwise: PeerSetId,
     /// Names of the first few policies, for display to the user.
-    pub about: String,
+    pub description: String,
     /// True if the identity belongs to pods on other nodes. It is then evaluated only for traffic whose peer is a pod
     /// on this node.
     pub is_remote: bool,
     /// True if the rules exceed the compiler's size limit, in which case the identity denies all traffic.
-    pub too_much: bool,
+    pub exceeds_limit: bool,
 }
 
 /// A range of ports of one protocol to which the same rules apply.
@@ -145,7 +145,7 @@ pub struct Engine<K> {
     dirty: BTreeSet<Slot>,
     /// Pod identities computed since the last change to policies or named ports. An entry may refer to an identity that
     /// has since been released.
-    identity_cache: HashMap<Likeness, Option<IdentityId>>,
+    identity_cache: HashMap<IdentityCacheKey, Option<IdentityId>>,
     /// True if service mesh features (proxies, waypoints and client certificates) are enabled.
     has_service_mesh: bool,
     /// Address ranges of the pods that share one Ethernet segment across all nodes.
@@ -155,7 +155,7 @@ pub struct Engine<K> {
 /// Key of the identity cache. Pods with equal keys have the same identity, as long as policies and named ports do not
 /// change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Likeness {
+pub(crate) struct IdentityCacheKey {
     direction: Direction,
     /// The pod is on another node.
     is_remote: bool,
@@ -221,11 +221,11 @@ impl<K: Ord> Changes<K> {
 
     /// Returns true if nothing changed.
     pub fn is_empty(&self) -> bool {
-        self.endpoints.is_empty() && !self.is_about_verdicts()
+        self.endpoints.is_empty() && !self.affects_verdicts()
     }
 
     /// Returns true if any table other than `endpoints` changed, so that the verdict of a connection may have changed.
-    pub fn is_about_verdicts(&self) -> bool {
+    pub fn affects_verdicts(&self) -> bool {
         !(self.identities.is_empty()
             && self.peer_sets.is_empty()
             && self.peer_set_entries.is_empty()
@@ -407,7 +407,7 @@ impl<K: Key> Engine<K> {
 
     /// Registers or unregisters the selectors that a policy's rules use in conditions on the selected endpoint itself.
     fn track_own_conditions(&mut self, policy: &Policy, is_added: bool) {
-        let own: Vec<&Remote> = policy.all_rules().filter_map(|rule| rule.own.as_ref()).collect();
+        let own: Vec<&PeerMatch> = policy.all_rules().filter_map(|rule| rule.own.as_ref()).collect();
         if own.is_empty() {
             return;
         }

@@ -2,12 +2,12 @@
 //! compiled tables.
 
 use crate::Selector;
-use crate::call::{Call, Certificate, fits};
 use crate::engine::{Engine, Key, with_optimistic_tiers};
-use crate::form::{Action, Direction, End, Judgement, Policy, PolicyId, Rule, Stage, Verdict};
-use crate::walk::RuleMatcher;
+use crate::form::{Action, Direction, Policy, PolicyId, Rule, Stage, StageVerdict, TierDefault, Verdict};
+use crate::request::{Certificate, ProxyRequest, matches_request};
+use crate::rule_matcher::RuleMatcher;
 
-pub use crate::flow::{Flow, USUAL_CLIENT_PORT};
+pub use crate::flow::{DEFAULT_CLIENT_PORT, Flow};
 
 /// The verdict for a connection, with the rules that led to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,9 +18,9 @@ pub struct Explanation {
     /// Every rule that was evaluated, in order.
     pub steps: Vec<Step>,
     /// The HTTP requests that the connection is restricted to, formatted by
-    /// [`Calls::texts`](crate::calls::Calls::texts). Empty if all requests are allowed, or if the query named a
+    /// [`RequestRules::describe`](crate::request_rules::RequestRules::describe). Empty if all requests are allowed, or if the query named a
     /// specific request.
-    pub calls: Vec<String>,
+    pub allowed_requests: Vec<String>,
 }
 
 /// One step of an explanation: an evaluated rule, or a tier's default action.
@@ -36,13 +36,13 @@ pub struct Step {
     /// The action taken. `None` if the rule did not match.
     pub action: Option<Action>,
     /// True if the rule matches the connection but also has a condition that only a proxy can check.
-    pub asks_call: bool,
+    pub needs_proxy: bool,
     /// True if the policy allows the connection without connection tracking, but no rule allows the replies.
-    pub is_unanswered: bool,
+    pub replies_denied: bool,
 }
 
 /// The client certificate and request to explain. `None` explains the connection as a whole, for any request.
-type RequestQuery<'a> = Option<(&'a Certificate, &'a Call)>;
+type RequestQuery<'a> = Option<(&'a Certificate, &'a ProxyRequest)>;
 
 impl<K: Key> Engine<K> {
     /// Explains why a connection is allowed or denied. It is allowed if at least one request on it would be. A
@@ -60,7 +60,12 @@ impl<K: Key> Engine<K> {
     }
 
     /// Explains why a specific request on a connection is allowed or denied.
-    pub(crate) fn explain_call(&self, flow: &Flow, certificate: &Certificate, call: &Call) -> Explanation {
+    pub(crate) fn explain_request(
+        &self,
+        flow: &Flow,
+        certificate: &Certificate,
+        call: &ProxyRequest,
+    ) -> Explanation {
         self.explain_sides(flow, &[Direction::Egress, Direction::Ingress], Some((certificate, call)))
     }
 
@@ -97,12 +102,12 @@ impl<K: Key> Engine<K> {
             });
             let Some((verdict, steps)) = results.max_by_key(|(verdict, _)| *verdict) else { continue };
             all.add(steps);
-            if verdict == Judgement::Deny {
+            if verdict == StageVerdict::Deny {
                 all.verdict = Verdict::Deny;
                 return all;
             }
             // On ingress, an allow at the untracked or pre-DNAT stage is final, so the forwarded stage is skipped.
-            if verdict == Judgement::Allow && direction == Direction::Ingress {
+            if verdict == StageVerdict::Allow && direction == Direction::Ingress {
                 return all;
             }
         }
@@ -121,13 +126,13 @@ impl<K: Key> Engine<K> {
             let strictest = explainers.filter_map(Explainer::evaluate).max_by_key(|(verdict, _)| *verdict);
             let Some((verdict, steps)) = strictest else { continue };
             all.add(steps);
-            if verdict == Judgement::Deny {
+            if verdict == StageVerdict::Deny {
                 all.verdict = Verdict::Deny;
                 return all;
             }
         }
-        if query.is_none() && all.steps.iter().any(|step| step.asks_call) {
-            all.calls = self.calls(flow, &Certificate::Unknown).texts();
+        if query.is_none() && all.steps.iter().any(|step| step.needs_proxy) {
+            all.allowed_requests = self.request_rules(flow, &Certificate::Unknown).describe();
         }
         all
     }
@@ -136,7 +141,12 @@ impl<K: Key> Engine<K> {
 impl Explanation {
     /// Returns the initial explanation: allowed, with no rules evaluated.
     fn allowed() -> Explanation {
-        Explanation { verdict: Verdict::Allow, decisive: None, steps: Vec::new(), calls: Vec::new() }
+        Explanation {
+            verdict: Verdict::Allow,
+            decisive: None,
+            steps: Vec::new(),
+            allowed_requests: Vec::new(),
+        }
     }
 
     /// Appends steps and updates the decisive step, which is the last one that matched and is not a `Log` rule.
@@ -156,7 +166,7 @@ struct Explainer<'a, K> {
 
 impl<K: Key> Explainer<'_, K> {
     /// Returns the verdict at this end of the connection with all its steps, or `None` if no policy applies.
-    fn evaluate(mut self) -> Option<(Judgement, Vec<Step>)> {
+    fn evaluate(mut self) -> Option<(StageVerdict, Vec<Step>)> {
         let RuleMatcher { engine, direction, slot, endpoint, is_proxied, .. } = self.matcher;
         if !endpoint.is_host() {
             let mut policies = engine.policies_of_pod(slot, direction);
@@ -168,14 +178,14 @@ impl<K: Key> Explainer<'_, K> {
             return Some((verdict, self.steps));
         }
         let mut verdict = self.evaluate_stages(&[Stage::Untracked]);
-        if verdict == Some(Judgement::Allow) {
+        if verdict == Some(StageVerdict::Allow) {
             let passing = self.steps.last().filter(|_| !self.allows_replies()).cloned();
             if let Some(step) = passing {
                 let (rule, action) = (None, Some(Action::Deny));
-                self.steps.push(Step { rule, action, is_unanswered: true, ..step });
-                verdict = Some(Judgement::Deny);
+                self.steps.push(Step { rule, action, replies_denied: true, ..step });
+                verdict = Some(StageVerdict::Deny);
             }
-        } else if verdict != Some(Judgement::Deny) {
+        } else if verdict != Some(StageVerdict::Deny) {
             verdict = self.evaluate_stages(&[Stage::BeforeDnat, Stage::Local]).or(verdict);
         }
         verdict.map(|verdict| (verdict, self.steps))
@@ -183,14 +193,14 @@ impl<K: Key> Explainer<'_, K> {
 
     /// Evaluates a host endpoint's stages in order until one decides. Returns `None` if none of the stages has
     /// policies.
-    fn evaluate_stages(&mut self, stages: &[Stage]) -> Option<Judgement> {
+    fn evaluate_stages(&mut self, stages: &[Stage]) -> Option<StageVerdict> {
         let RuleMatcher { engine, direction, slot, .. } = self.matcher;
         let mut verdict = None;
         for stage in stages {
             let Some((policies, fallback)) = engine.rules_of_host(slot, direction, *stage) else { continue };
             let policies: Vec<&Policy> = policies.into_iter().chain(&fallback).collect();
             verdict = Some(self.evaluate_tiers(&policies, *stage));
-            if verdict != Some(Judgement::Undecided) {
+            if verdict != Some(StageVerdict::Undecided) {
                 break;
             }
         }
@@ -204,25 +214,25 @@ impl<K: Key> Explainer<'_, K> {
         let all = [Stage::Untracked, Stage::BeforeDnat, Stage::Local];
         let stages = if matcher.reply_starts_connection() { all.as_slice() } else { &[Stage::Untracked] };
         Explainer { matcher, query: None, steps: Vec::new() }.evaluate_stages(stages)
-            == Some(Judgement::Allow)
+            == Some(StageVerdict::Allow)
     }
 
     /// Evaluates the policies tier by tier until one tier allows or denies.
-    fn evaluate_tiers(&mut self, policies: &[&Policy], stage: Stage) -> Judgement {
+    fn evaluate_tiers(&mut self, policies: &[&Policy], stage: Stage) -> StageVerdict {
         let is_early = matches!(stage, Stage::Untracked | Stage::BeforeDnat);
         for tier in policies.chunk_by(|one, next| one.tier == next.tier) {
             let action = tier.iter().find_map(|policy| self.evaluate_policy(policy));
             match (action, tier.first()) {
-                (Some(Action::Allow), _) => return Judgement::Allow,
-                (Some(Action::Deny), _) => return Judgement::Deny,
-                (None, Some(first)) if first.tier.end == End::Deny && !is_early => {
+                (Some(Action::Allow), _) => return StageVerdict::Allow,
+                (Some(Action::Deny), _) => return StageVerdict::Deny,
+                (None, Some(first)) if first.tier.default_action == TierDefault::Deny && !is_early => {
                     self.steps.push(Step::end(self.matcher.direction, first));
-                    return Judgement::Deny;
+                    return StageVerdict::Deny;
                 }
                 _ => {}
             }
         }
-        if is_early { Judgement::Undecided } else { Judgement::Allow }
+        if is_early { StageVerdict::Undecided } else { StageVerdict::Allow }
     }
 
     /// Returns the action of the policy's first matching rule, not counting `Log` rules.
@@ -238,8 +248,8 @@ impl<K: Key> Explainer<'_, K> {
                 policy: policy.id.clone(),
                 rule: Some(rule.number),
                 action,
-                asks_call: matches_connection && rule.asks_call(),
-                is_unanswered: false,
+                needs_proxy: matches_connection && rule.needs_proxy(),
+                replies_denied: false,
             });
             if action.is_some_and(|action| action != Action::Log) {
                 return action;
@@ -253,7 +263,7 @@ impl<K: Key> Explainer<'_, K> {
         match self.steps.last_mut() {
             Some(last) if last.rule == step.rule && last.policy == step.policy => {
                 if last.action.is_none() {
-                    last.asks_call = step.asks_call || (last.asks_call && step.action.is_none());
+                    last.needs_proxy = step.needs_proxy || (last.needs_proxy && step.action.is_none());
                     last.action = step.action;
                 }
             }
@@ -268,10 +278,13 @@ impl<K: Key> Explainer<'_, K> {
         };
         let is_client = |selector: &Selector| {
             // Fail closed: an unknown certificate matches only deny rules.
-            self.matcher.engine.names(certificate, selector).unwrap_or(rule.action == Action::Deny)
+            self.matcher
+                .engine
+                .certificate_matches(certificate, selector)
+                .unwrap_or(rule.action == Action::Deny)
         };
         rule.certificate.as_ref().is_none_or(is_client)
-            && rule.call.as_ref().is_none_or(|condition| fits(condition, call, rule.action))
+            && rule.request.as_ref().is_none_or(|condition| matches_request(condition, call, rule.action))
     }
 }
 
@@ -280,6 +293,6 @@ impl Step {
     /// endpoint.
     pub(crate) fn end(direction: Direction, first: &Policy) -> Step {
         let (policy, action) = (first.id.clone(), Some(Action::Deny));
-        Step { direction, policy, rule: None, action, asks_call: false, is_unanswered: false }
+        Step { direction, policy, rule: None, action, needs_proxy: false, replies_denied: false }
     }
 }

@@ -8,7 +8,7 @@ use crate::ports::{ECHO, ICMP};
 
 /// Client port to assume if the user gives none. It lies in Linux's default ephemeral range, 32768 to 60999
 /// (`ip_local_port_range`).
-pub const USUAL_CLIENT_PORT: u16 = 40_000;
+pub const DEFAULT_CLIENT_PORT: u16 = 40_000;
 
 /// The 5-tuple of a connection to evaluate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub struct Flow {
 
 impl Flow {
     /// Builds the flow for a user's explain query, given the resolved client and server addresses.
-    pub fn asked(query: &Explain, client: IpAddr, server: IpAddr) -> Flow {
-        let client_port = query.source_port.unwrap_or(USUAL_CLIENT_PORT);
+    pub fn from_query(query: &Explain, client: IpAddr, server: IpAddr) -> Flow {
+        let client_port = query.source_port.unwrap_or(DEFAULT_CLIENT_PORT);
         let protocol = query.protocol.0;
         if !ICMP.contains(&protocol) {
             return Flow { client, server, protocol, port: query.port, client_port };

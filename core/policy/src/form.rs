@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tartan_model::{Cidr, Family, Name, ObjectName, Order};
-pub use tartan_model::{Direction, Judgement, Stage, Verdict};
+pub use tartan_model::{Direction, Stage, StageVerdict, Verdict};
 use tartan_objects::calico::RuleAction;
 use tartan_objects::call::CallMatch;
 use tartan_objects::label::Labels;
@@ -73,12 +73,12 @@ pub struct Tier {
     pub name: String,
     /// The default action. Applies if policies of this tier select the endpoint, but none of their rules decides the
     /// connection.
-    pub end: End,
+    pub default_action: TierDefault,
 }
 
 /// A tier's default action, taken when none of its rules matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum End {
+pub enum TierDefault {
     /// Deny the connection.
     Deny,
     /// Continue with the next tier.
@@ -100,27 +100,27 @@ impl Tier {
     /// The tier of Istio's DENY policies.
     pub const ISTIO_DENY: &'static str = "istio deny";
     /// The two tiers that hold Istio's AuthorizationPolicies.
-    pub(crate) const OF_ISTIO: [&'static str; 2] = [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY];
+    pub(crate) const ISTIO_TIERS: [&'static str; 2] = [Tier::ISTIO_ALLOW, Tier::ISTIO_DENY];
     /// The tier that keeps clients from bypassing a pod's waypoint proxy. It is evaluated before all other tiers.
     pub const WAYPOINT: &'static str = "istio waypoint";
 
     /// Returns the built-in tier of this name, if there is one. A Tier object with the same name overrides it.
     pub fn built_in(name: &str) -> Option<Tier> {
         let (order, end) = match name {
-            Tier::WAYPOINT => (f64::NEG_INFINITY, End::Pass),
-            Tier::ISTIO_ALLOW => (f64::MIN, End::Deny),
-            Tier::ISTIO_DENY => (f64::MIN, End::Pass),
-            Tier::ADMIN => (1_000.0, End::Pass),
-            Tier::DEFAULT => (1_000_000.0, End::Deny),
-            Tier::BASELINE => (10_000_000.0, End::Pass),
+            Tier::WAYPOINT => (f64::NEG_INFINITY, TierDefault::Pass),
+            Tier::ISTIO_ALLOW => (f64::MIN, TierDefault::Deny),
+            Tier::ISTIO_DENY => (f64::MIN, TierDefault::Pass),
+            Tier::ADMIN => (1_000.0, TierDefault::Pass),
+            Tier::DEFAULT => (1_000_000.0, TierDefault::Deny),
+            Tier::BASELINE => (10_000_000.0, TierDefault::Pass),
             _ => return None,
         };
-        Some(Tier { order: Order::from(order), name: name.into(), end })
+        Some(Tier { order: Order::from(order), name: name.into(), default_action: end })
     }
 
     /// Returns a placeholder for a tier that policies refer to but that does not exist. It is evaluated last.
     pub fn missing(name: &str) -> Tier {
-        Tier { order: Order::LAST, name: name.into(), end: End::Deny }
+        Tier { order: Order::LAST, name: name.into(), default_action: TierDefault::Deny }
     }
 }
 
@@ -172,11 +172,11 @@ pub struct Rule {
     pub traffic: Option<Vec<Traffic>>,
     /// Condition on the selected endpoint's own end of the connection: the destination for ingress, the source for
     /// egress.
-    pub own: Option<Remote>,
+    pub own: Option<PeerMatch>,
     /// Conditions on the peer (the other end of the connection), of which one must match. `None` matches any peer.
-    pub remotes: Option<Vec<Remote>>,
+    pub peers: Option<Vec<PeerMatch>>,
     /// Condition on the HTTP request. Only a proxy can check it.
-    pub call: Option<Arc<CallMatch>>,
+    pub request: Option<Arc<CallMatch>>,
     /// Selector for the service account that the client's certificate names. Only a proxy can check it.
     pub certificate: Option<Selector>,
 }
@@ -191,15 +191,15 @@ impl Rule {
             not_protocol: None,
             traffic: None,
             own: None,
-            remotes: None,
-            call: None,
+            peers: None,
+            request: None,
             certificate: None,
         }
     }
 
     /// Returns true if the rule matches on the HTTP request or the client certificate, which only a proxy can see.
-    pub fn asks_call(&self) -> bool {
-        self.call.is_some() || self.certificate.is_some()
+    pub fn needs_proxy(&self) -> bool {
+        self.request.is_some() || self.certificate.is_some()
     }
 
     /// Returns true if the rule takes part in the verdict for a connection, where the request and certificate are
@@ -209,7 +209,7 @@ impl Rule {
     /// match. Without a proxy, no later check happens: deny rules on HTTP requests block the whole connection, and all
     /// other rules that need a proxy are ignored.
     pub(crate) fn applies_to_connection(&self, is_proxied: bool) -> bool {
-        match (&self.call, &self.certificate) {
+        match (&self.request, &self.certificate) {
             (None, None) => true,
             _ if is_proxied => self.action != Action::Deny,
             (Some(_), None) => self.action == Action::Deny,
@@ -222,19 +222,19 @@ impl Rule {
     ///
     /// The copy applies only to clients whose address does not identify a pod: addresses outside the pod IP pools, and
     /// nodes.
-    pub(crate) fn by_certificate(&self, client: &Remote, accounts: Selector) -> Rule {
-        let client = Remote {
+    pub(crate) fn by_certificate(&self, client: &PeerMatch, accounts: Selector) -> Rule {
+        let client = PeerMatch {
             selector: None,
             not_selector: Some(Selector::Is(BACKENDS.into(), POOLS.into())),
             pods_only: false,
             ..client.clone()
         };
-        Rule { certificate: Some(accounts), remotes: Some(vec![client]), ..self.clone() }.about_tcp()
+        Rule { certificate: Some(accounts), peers: Some(vec![client]), ..self.clone() }.restricted_to_tcp()
     }
 
     /// Returns the rule with its server and client ports swapped. This turns a rule that matches reply packets into a
     /// condition on the original connection.
-    pub(crate) fn of_answers(&self) -> Rule {
+    pub(crate) fn with_swapped_ports(&self) -> Rule {
         let swapped = |Traffic { protocol, server, client }: &Traffic| Traffic {
             protocol: *protocol,
             server: client.clone(),
@@ -245,7 +245,7 @@ impl Rule {
     }
 
     /// Restricts the rule to TCP, the only protocol in which proxies see requests.
-    pub(crate) fn about_tcp(mut self) -> Rule {
+    pub(crate) fn restricted_to_tcp(mut self) -> Rule {
         let all = Traffic { protocol: TCP, server: PortSet::default(), client: PortSet::default() };
         self.traffic.get_or_insert_with(|| vec![all]).retain(|traffic| traffic.protocol == TCP);
         self
@@ -312,7 +312,7 @@ impl Ports {
 
 /// Match conditions for one end of a connection. All conditions must hold. The default matches any address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Remote {
+pub struct PeerMatch {
     /// The address must belong to an endpoint or network set that this selector matches.
     pub selector: Option<Selector>,
     /// The address must not belong to any endpoint or network set that this selector matches.
@@ -325,7 +325,7 @@ pub struct Remote {
     pub pods_only: bool,
 }
 
-impl Remote {
+impl PeerMatch {
     /// Returns the addresses in `nets` minus those in `not_nets`. Selectors are ignored.
     pub(crate) fn ranges(&self) -> AddressRanges {
         let all = self.nets.as_ref().map(|nets| AddressRanges::of(nets.iter().copied()));

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use tartan_model::Family;
 
 use crate::definition::{PeerDefinition, PeerSetDefinition, TierDefinition};
-use crate::form::{Direction, End, NamedPort, Policy, Remote, Rule, Stage, Tier};
+use crate::form::{Direction, NamedPort, PeerMatch, Policy, Rule, Stage, Tier, TierDefault};
 use crate::ports::{PeerPorts, PortNames, resolve_own_ports, resolve_peer_ports};
-use crate::ranges::cut;
+use crate::ranges::split_at_boundaries;
 
 const ALL_PORTS: (u16, u16) = (0, u16::MAX);
 
@@ -150,7 +150,7 @@ pub(crate) fn identity(
 
 /// Returns the identity that is used when the rules exceed [`MAX_PEERS`]. It denies all traffic.
 fn deny_all(context: IdentityContext<'_>) -> IdentityDefinition {
-    let otherwise = context.define(vec![TierDefinition::new(End::Deny)]);
+    let otherwise = context.define(vec![TierDefinition::new(TierDefault::Deny)]);
     IdentityDefinition { classes: Vec::new(), otherwise, exceeds_limit: true }
 }
 
@@ -246,15 +246,19 @@ impl<'a> IdentityBuilder<'a> {
     ) -> Option<Vec<PortClassDefinition>> {
         let mut cuts: Vec<(u16, u16, ClientPortClasses)> = Vec::new();
         let servers = spans.iter().enumerate().map(|(at, span)| (span.server.0, span.server.1, at));
-        cut(servers.chain([all_ports_range(spans.len())]), u16::MAX, |first, last, active| {
-            let active: Vec<&PortSpan> = active.iter().filter_map(|at| spans.get(*at)).collect();
-            let by_client = self.by_client(&active, everywhere)?;
-            match cuts.last_mut() {
-                Some((_, end, same)) if *same == by_client => *end = last,
-                _ => cuts.push((first, last, by_client)),
-            }
-            Some(())
-        })?;
+        split_at_boundaries(
+            servers.chain([all_ports_range(spans.len())]),
+            u16::MAX,
+            |first, last, active| {
+                let active: Vec<&PortSpan> = active.iter().filter_map(|at| spans.get(*at)).collect();
+                let by_client = self.by_client(&active, everywhere)?;
+                match cuts.last_mut() {
+                    Some((_, end, same)) if *same == by_client => *end = last,
+                    _ => cuts.push((first, last, by_client)),
+                }
+                Some(())
+            },
+        )?;
         let mut classes = Vec::new();
         for (first, last, by_client) in cuts {
             let class =
@@ -276,15 +280,19 @@ impl<'a> IdentityBuilder<'a> {
         }
         let mut cuts = ClientPortClasses::new();
         let clients = spans.iter().enumerate().map(|(at, span)| (span.client.0, span.client.1, at));
-        cut(clients.chain([all_ports_range(spans.len())]), u16::MAX, |first, last, active| {
-            let found = active.iter().filter_map(|at| spans.get(*at));
-            let peer_set = with(&mut found.map(|span| span.instance))?;
-            match cuts.last_mut() {
-                Some(((_, end), same)) if *same == peer_set => *end = last,
-                _ => cuts.push(((first, last), peer_set)),
-            }
-            Some(())
-        })?;
+        split_at_boundaries(
+            clients.chain([all_ports_range(spans.len())]),
+            u16::MAX,
+            |first, last, active| {
+                let found = active.iter().filter_map(|at| spans.get(*at));
+                let peer_set = with(&mut found.map(|span| span.instance))?;
+                match cuts.last_mut() {
+                    Some(((_, end), same)) if *same == peer_set => *end = last,
+                    _ => cuts.push(((first, last), peer_set)),
+                }
+                Some(())
+            },
+        )?;
         Some(cuts)
     }
 
@@ -293,10 +301,12 @@ impl<'a> IdentityBuilder<'a> {
         let instances = || active.iter().filter_map(|at| self.instances.get(*at));
         // A rule that matches any peer counts as one peer condition.
         let size = |instance: &RuleInstance<'_>| {
-            instance.rule.remotes.as_ref().map_or(1, |remotes| remotes.len().max(1))
+            instance.rule.peers.as_ref().map_or(1, |remotes| remotes.len().max(1))
         };
         self.budget.set(self.budget.get().checked_sub(1 + instances().map(size).sum::<usize>())?);
-        let end = |tier: &&Tier| if self.context.is_early_stage() { End::Pass } else { tier.end };
+        let end = |tier: &&Tier| {
+            if self.context.is_early_stage() { TierDefault::Pass } else { tier.default_action }
+        };
         let mut tiers: Vec<TierDefinition> =
             self.tiers.iter().map(|tier| TierDefinition::new(end(tier))).collect();
         for instance in instances() {
@@ -311,8 +321,8 @@ impl<'a> IdentityBuilder<'a> {
 impl RuleInstance<'_> {
     /// Returns the rule's peer conditions, or `None` if the rule matches any peer.
     fn peers(&self) -> Option<BTreeSet<Arc<PeerDefinition>>> {
-        let any_peer = [Remote::default()];
-        let remotes = self.rule.remotes.as_deref().unwrap_or(&any_peer);
+        let any_peer = [PeerMatch::default()];
+        let remotes = self.rule.peers.as_deref().unwrap_or(&any_peer);
         let define_peer =
             |remote| PeerDefinition::new(remote, self.family, self.name.clone(), self.not_names.clone());
         let peers: Vec<PeerDefinition> = remotes.iter().filter_map(define_peer).collect();

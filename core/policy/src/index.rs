@@ -102,7 +102,7 @@ impl Index {
         self.register(id, required.as_deref());
         let matches = |group: &GroupId| {
             let slot = self.groups.get(*group).and_then(|group| group.slots.first());
-            slot.and_then(|slot| labels(*slot)).is_some_and(|labels| labels.fit(selector))
+            slot.and_then(|slot| labels(*slot)).is_some_and(|labels| labels.matches(selector))
         };
         let matched: BTreeSet<GroupId> = self.candidates(selector).into_iter().filter(matches).collect();
         for group in &matched {
@@ -143,7 +143,7 @@ impl Index {
 
     /// Sets an endpoint's labels, or removes the endpoint if `labels` is `None`. Returns the selectors that started or
     /// stopped matching it.
-    pub(crate) fn look(&mut self, slot: Slot, labels: Option<EndpointLabels<'_>>) -> Vec<SelectorId> {
+    pub(crate) fn set_labels(&mut self, slot: Slot, labels: Option<EndpointLabels<'_>>) -> Vec<SelectorId> {
         let before = self.endpoints.take(slot);
         let now = labels.map(|labels| self.join(slot, &labels));
         if before == now {
@@ -227,7 +227,7 @@ impl Index {
     }
 
     /// Returns the sorted IDs of the selectors that match these labels. No indexed endpoint needs to have the labels.
-    pub(crate) fn picking(&self, labels: &EndpointLabels<'_>) -> Vec<SelectorId> {
+    pub(crate) fn selectors_matching(&self, labels: &EndpointLabels<'_>) -> Vec<SelectorId> {
         let mut candidates: Vec<SelectorId> = self.always_tested.iter().copied().collect();
         labels.for_each(|name, value| {
             let Some(postings) = self.by_label.get(name) else { return };
@@ -245,7 +245,7 @@ impl Index {
         labels: &EndpointLabels<'_>,
     ) -> Vec<SelectorId> {
         let matches =
-            |id: &SelectorId| self.selectors.get(*id).is_some_and(|entry| labels.fit(&entry.selector));
+            |id: &SelectorId| self.selectors.get(*id).is_some_and(|entry| labels.matches(&entry.selector));
         candidates.retain(matches);
         candidates.sort_unstable();
         candidates.dedup();
@@ -387,19 +387,21 @@ mod tests {
         };
         let mut index = Index::default();
         for slot in 0..9 {
-            index.look(slot, labels(slot));
+            index.set_labels(slot, labels(slot));
         }
         assert_eq!(index.groups.iter().count(), 2);
         let selector = index.acquire(&"app == 'b'".parse().unwrap(), labels);
         let matched = |index: &Index| index.matched(selector).collect::<Vec<Slot>>();
         assert_eq!(matched(&index), [0, 3, 6]);
-        assert_eq!(index.look(3, labels(4)), [selector]);
+        assert_eq!(index.set_labels(3, labels(4)), [selector]);
         assert_eq!(matched(&index), [0, 6]);
-        assert!(index.look(0, None).contains(&selector) && index.look(6, None).contains(&selector));
+        assert!(
+            index.set_labels(0, None).contains(&selector) && index.set_labels(6, None).contains(&selector)
+        );
         assert!(matched(&index).is_empty());
         assert_eq!(index.groups.iter().count(), 1);
         // The selector matches again when an endpoint gets the labels of the deleted group.
-        assert_eq!(index.look(4, labels(3)), [selector]);
+        assert_eq!(index.set_labels(4, labels(3)), [selector]);
         assert_eq!(matched(&index), [4]);
     }
 }

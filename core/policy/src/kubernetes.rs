@@ -7,7 +7,7 @@ use tartan_objects::label::{LabelSelector, Operator, Requirement};
 use tartan_objects::policy::{Direction as Type, Peer, PolicyPort, PolicySpec, Ports as WrittenPorts};
 
 use crate::Selector;
-use crate::form::{Action, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic};
+use crate::form::{Action, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::labels::{NAMESPACE, NAMESPACE_PREFIX, own_label};
 
 /// The `order` of Kubernetes NetworkPolicies, which places them among the other policies in their tier.
@@ -36,12 +36,12 @@ fn allow(namespace: &Name, number: usize, peers: &[Peer], ports: &[PolicyPort]) 
     let remotes = match peers {
         [] if !has_named_ports => None,
         // Only pods can match a named port in a NetworkPolicy.
-        [] => Some(vec![Remote { pods_only: true, ..Remote::default() }]),
+        [] => Some(vec![PeerMatch { pods_only: true, ..PeerMatch::default() }]),
         _ => Some(peers.iter().map(|peer| remote(namespace, peer)).collect()),
     };
     Rule {
         traffic: (!ports.is_empty()).then(|| ports.iter().map(traffic).collect()),
-        remotes,
+        peers: remotes,
         ..Rule::new(number, Action::Allow)
     }
 }
@@ -61,13 +61,13 @@ pub(crate) fn ports(ports: &WrittenPorts) -> Ports {
     }
 }
 
-fn remote(namespace: &Name, peer: &Peer) -> Remote {
+fn remote(namespace: &Name, peer: &Peer) -> PeerMatch {
     match peer {
-        Peer::Block(block) => Remote {
+        Peer::Block(block) => PeerMatch {
             nets: Some(vec![block.cidr]),
             not_nets: block.except.clone(),
             pods_only: true,
-            ..Remote::default()
+            ..PeerMatch::default()
         },
         Peer::Pods { namespaces, pods: pod_selector } => {
             let pod_selector = pod_selector.as_ref().map_or(Selector::All, pods);
@@ -80,8 +80,8 @@ fn remote(namespace: &Name, peer: &Peer) -> Remote {
 }
 
 /// Returns a peer condition that matches the pods that `selector` selects.
-pub(crate) fn pods_with(selector: Selector) -> Remote {
-    Remote { selector: Some(selector), pods_only: true, ..Remote::default() }
+pub(crate) fn pods_with(selector: Selector) -> PeerMatch {
+    PeerMatch { selector: Some(selector), pods_only: true, ..PeerMatch::default() }
 }
 
 /// Restricts a selector to one namespace.

@@ -87,7 +87,7 @@ impl Labels for EndpointLabels<'_> {
 impl EndpointLabels<'_> {
     /// Returns true if the selector matches these labels. Sets of Service backends match only the internal selectors on
     /// [`BACKENDS`], and never a user's selector, not even `all()`.
-    pub(crate) fn fit(&self, selector: &Selector) -> bool {
+    pub(crate) fn matches(&self, selector: &Selector) -> bool {
         let selects_backends = match selector {
             Selector::Is(label, _) | Selector::StartsWith(label, _) => label == BACKENDS,
             _ => false,

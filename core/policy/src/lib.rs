@@ -40,7 +40,7 @@
 //!
 //! Rules can also match on HTTP requests and client certificates, which only a proxy such as Envoy can see. If the
 //! server has such a proxy, the kernel allows a connection if at least one request on it could be allowed. The proxy
-//! then sends the agent an authorization check for each request, which the agent answers with the rules in [`calls`].
+//! then sends the agent an authorization check for each request, which the agent answers with the rules in [`request_rules`].
 //!
 //! [`explain`] reports which rules decide a given connection. [`analysis`] examines the policies as a whole.
 #![allow(missing_docs, reason = "items whose name says everything have no comment")]
@@ -49,8 +49,6 @@ mod address_sets;
 pub mod analysis;
 mod authorization;
 mod calico;
-pub mod call;
-pub mod calls;
 mod cluster_policy;
 mod definition;
 mod engine;
@@ -66,16 +64,18 @@ mod occupant;
 mod peer_set;
 mod ports;
 mod ranges;
+pub mod request;
+pub mod request_rules;
+mod rule_matcher;
 mod rulebook;
 mod services;
 mod slab;
 mod stable_id;
-mod walk;
 mod waypoint;
 
 pub use engine::{
     Changes, DEFAULT_ALLOW, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, PortClass,
 };
-pub use peer_set::{JudgedRange, PeerSetView, PeerTier};
-pub use rulebook::{Remark, Rulebook, Touched, Traits, host_endpoint};
+pub use peer_set::{PeerSetView, PeerTier, RangeVerdict};
+pub use rulebook::{AddressSignature, CacheInvalidation, PolicyWarning, Rulebook, host_endpoint};
 pub use tartan_selector::{Labels, MAX_LENGTH, Selector, SelectorError};

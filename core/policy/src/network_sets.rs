@@ -129,7 +129,7 @@ impl<K: Clone + Ord> NetworkSets<K> {
         let now = match &set {
             Some(set) => {
                 let slot = slot.unwrap_or_else(|| self.sets.reserve());
-                self.index.look(slot, Some(set.labels(namespaces)));
+                self.index.set_labels(slot, Some(set.labels(namespaces)));
                 self.slots.insert(key.clone(), slot);
                 self.index_addresses(slot, set);
                 self.sets.put(slot, set.clone());
@@ -137,7 +137,7 @@ impl<K: Clone + Ord> NetworkSets<K> {
             }
             None => {
                 let slot = slot?;
-                self.index.look(slot, None);
+                self.index.set_labels(slot, None);
                 self.slots.remove(key);
                 self.sets.release(slot);
                 None
@@ -189,7 +189,7 @@ impl<K: Clone + Ord> NetworkSets<K> {
             if set.namespace.as_ref() != Some(namespace) {
                 continue;
             }
-            let changed = self.index.look(slot, Some(set.labels(namespaces)));
+            let changed = self.index.set_labels(slot, Some(set.labels(namespaces)));
             if !changed.is_empty() {
                 all.addresses = AddressRanges::union([&all.addresses, &set.addresses]);
                 all.selectors.extend(changed);

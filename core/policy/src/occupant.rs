@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::Selector;
-use crate::form::{Endpoint, NamedPort, Remote};
+use crate::form::{Endpoint, NamedPort, PeerMatch};
 use crate::labels::EndpointLabels;
 use crate::network_sets::NetworkSet;
 
@@ -21,11 +21,11 @@ pub(crate) struct Occupant<'a> {
 
 impl Occupant<'_> {
     /// Returns true if the address and its labels satisfy the selectors and CIDRs in `remote`.
-    pub(crate) fn is(&self, remote: &Remote) -> bool {
+    pub(crate) fn matches(&self, remote: &PeerMatch) -> bool {
         let matched = |selector: &Selector| {
             let mut sets = self.sets.iter().filter(|_| !remote.pods_only);
-            self.pod.as_ref().is_some_and(|(_, labels)| labels.fit(selector))
-                || sets.any(|(_, labels)| labels.fit(selector))
+            self.pod.as_ref().is_some_and(|(_, labels)| labels.matches(selector))
+                || sets.any(|(_, labels)| labels.matches(selector))
         };
         remote.selector.as_ref().is_none_or(matched)
             && !remote.not_selector.as_ref().is_some_and(matched)
@@ -37,12 +37,12 @@ impl Occupant<'_> {
     ///
     /// The endpoint must match by its own labels. As in Calico, a pod does not inherit the labels of a network set that
     /// contains its address.
-    pub(crate) fn callers<'s>(&'s self, remote: &'s Remote) -> impl Iterator<Item = &'s [NamedPort]> {
+    pub(crate) fn named_ports<'s>(&'s self, remote: &'s PeerMatch) -> impl Iterator<Item = &'s [NamedPort]> {
         let pod = self.pod.iter().map(|(pod, labels)| (&*pod.ports, labels));
         let sets = self.sets.iter().filter(move |_| !remote.pods_only);
         let sets = sets.map(|(set, labels)| (set.ports.as_slice(), labels));
         let is_match = move |(ports, labels): &(&[NamedPort], &EndpointLabels<'_>)| {
-            !ports.is_empty() && remote.selector.as_ref().is_none_or(|selector| labels.fit(selector))
+            !ports.is_empty() && remote.selector.as_ref().is_none_or(|selector| labels.matches(selector))
         };
         pod.chain(sets).filter(is_match).map(|(ports, _)| ports)
     }

@@ -14,13 +14,13 @@ use tartan_model::{Cidr, Family};
 use crate::Selector;
 use crate::address_sets::{AddressSetId, AddressSets, PeerDefinitions};
 use crate::definition::{PeerDefinition, PeerSetDefinition, RuleDefinition};
-use crate::form::{Action, Direction, End, Endpoint, Judgement, NamedPort};
+use crate::form::{Action, Direction, Endpoint, NamedPort, StageVerdict, TierDefault};
 use crate::index::SelectorId;
 use crate::network_sets::{NetworkSets, SetsAtAddress};
-use crate::ranges::{AddressRanges, Point, cut};
+use crate::ranges::{AddressRanges, Point, split_at_boundaries};
 
 /// An inclusive address range and its verdict.
-pub type JudgedRange = (IpAddr, IpAddr, Judgement);
+pub type RangeVerdict = (IpAddr, IpAddr, StageVerdict);
 
 /// Maximum number of address sets that one rule looks up one by one. A rule with more peer conditions gets a single
 /// merged set.
@@ -29,7 +29,7 @@ const MAX_SETS_PER_RULE: usize = 8;
 /// The default verdicts of a peer set, for addresses that have no entry of their own.
 ///
 /// A peer set maps the address at the other end of a connection to a verdict. Use
-/// [`Engine::member`](crate::Engine::member) to read its entries for individual pods.
+/// [`Engine::peer_set_entry`](crate::Engine::peer_set_entry) to read its entries for individual pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerSetView<'a> {
     /// The direction of the connections. Peers are clients for ingress and servers for egress.
@@ -39,9 +39,9 @@ pub struct PeerSetView<'a> {
     /// True if a rule with the `Log` action is reachable.
     pub is_logged: bool,
     /// Sorted, disjoint address ranges with their verdicts. Empty if `tiers` is used.
-    pub ranges: &'a [JudgedRange],
+    pub ranges: &'a [RangeVerdict],
     /// The verdict for addresses that neither `ranges` nor `tiers` decides.
-    pub otherwise: Judgement,
+    pub otherwise: StageVerdict,
     /// Address set lookups by tier, in evaluation order. Used instead of `ranges` when rules select network sets.
     pub tiers: &'a [PeerTier],
 }
@@ -50,16 +50,16 @@ pub struct PeerSetView<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTier {
     /// Address set IDs in lookup order, each with the verdict for its members. `None` continues with the next tier.
-    pub steps: Vec<(u64, Option<Judgement>)>,
+    pub steps: Vec<(u64, Option<StageVerdict>)>,
     /// The verdict for addresses in none of the sets. `None` continues with the next tier.
-    pub end: Option<Judgement>,
+    pub end: Option<StageVerdict>,
 }
 
 /// A peer set's verdicts for addresses that belong to no pod. [`PeerSetView`] describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NonPodVerdicts {
-    pub(crate) ranges: Vec<JudgedRange>,
-    pub(crate) otherwise: Judgement,
+    pub(crate) ranges: Vec<RangeVerdict>,
+    pub(crate) otherwise: StageVerdict,
     pub(crate) tiers: Vec<PeerTier>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct CompiledPeerSet {
     /// this list.
     peers: Vec<CompiledPeer>,
     /// For each tier, its range in `peers` and its default action.
-    tiers: Vec<(Range<u32>, End)>,
+    tiers: Vec<(Range<u32>, TierDefault)>,
     by_selector: HashMap<SelectorId, Vec<u32>>,
     by_set_selector: HashMap<SelectorId, Vec<u32>>,
     /// Peer conditions that have no selector but require a named port.
@@ -142,7 +142,7 @@ impl CompiledPeerSet {
         mut id_in_sets: impl FnMut(&Selector) -> SelectorId,
     ) -> CompiledPeerSet {
         let mut peers = Vec::new();
-        let mut tiers: Vec<(Range<u32>, End)> =
+        let mut tiers: Vec<(Range<u32>, TierDefault)> =
             definition.tiers.iter().map(|tier| (0..0, tier.end)).collect();
         for (tier_index, action, condition) in definition.peers() {
             let pods = SelectorIds::of(condition, &mut id);
@@ -163,7 +163,7 @@ impl CompiledPeerSet {
                 *range = if range.start == range.end { end - 1..end } else { range.start..end };
             }
         }
-        let otherwise = Judgement::Deny;
+        let otherwise = StageVerdict::Deny;
         let mut set = CompiledPeerSet {
             definition,
             users: 1,
@@ -262,12 +262,12 @@ impl CompiledPeerSet {
     }
 
     /// Returns the verdict for peers that no tier allows or denies.
-    pub(crate) fn default_verdict(&self) -> Judgement {
-        if self.definition.by_packet { Judgement::Undecided } else { Judgement::Allow }
+    pub(crate) fn default_verdict(&self) -> StageVerdict {
+        if self.definition.by_packet { StageVerdict::Undecided } else { StageVerdict::Allow }
     }
 
     /// Returns the verdict for a pod at one of its addresses.
-    pub(crate) fn evaluate(&self, target: &PodAtAddress<'_>) -> Judgement {
+    pub(crate) fn evaluate(&self, target: &PodAtAddress<'_>) -> StageVerdict {
         let of = |map: &HashMap<SelectorId, Vec<u32>>, ids: &[SelectorId]| -> Vec<u32> {
             ids.iter().filter_map(|id| map.get(id)).flatten().copied().collect()
         };
@@ -277,14 +277,14 @@ impl CompiledPeerSet {
         let candidates = matched.chain(by_sets).chain(self.named.iter().copied());
         let mut matching: BTreeSet<u32> = candidates.filter(matches).collect();
         if !matching.is_empty() && self.only_allows() {
-            return Judgement::Allow;
+            return StageVerdict::Allow;
         }
         matching.extend(self.plain.iter().copied().filter(matches));
         self.verdict(&matching)
     }
 
     /// Returns the verdict for an address that belongs to no pod.
-    pub(crate) fn evaluate_address(&self, address: IpAddr, sets: &AddressSets) -> Judgement {
+    pub(crate) fn evaluate_address(&self, address: IpAddr, sets: &AddressSets) -> StageVerdict {
         let NonPodVerdicts { ranges, otherwise, tiers } = &self.non_pod;
         for tier in tiers {
             let step = tier.steps.iter().find(|(id, _)| sets.contains(*id, address));
@@ -313,13 +313,13 @@ impl CompiledPeerSet {
         let otherwise = self.verdict(&always);
         let ranges_of = |at: &u32| Some((*at, self.peer(*at)?.condition.as_ref()?.remote.ranges()));
         let plain: Vec<(u32, AddressRanges)> = self.plain.iter().filter_map(ranges_of).collect();
-        let mut ranges: Vec<JudgedRange> = Vec::new();
+        let mut ranges: Vec<RangeVerdict> = Vec::new();
         for family in Family::ALL {
             let of_family = plain.iter().flat_map(|(at, nets)| {
                 let nets = nets.iter().filter(move |(first, _)| Family::of(*first) == family);
                 nets.map(move |(first, last)| (first, last, *at))
             });
-            cut(of_family, Cidr::everything(family).last(), |first, last, covering| {
+            split_at_boundaries(of_family, Cidr::everything(family).last(), |first, last, covering| {
                 let verdict = self.verdict(&(&always | covering));
                 match ranges.last_mut() {
                     Some((_, end, same)) if *same == verdict && end.following() == Some(first) => {
@@ -335,7 +335,7 @@ impl CompiledPeerSet {
     }
 
     /// Returns the verdict for a peer, given the indexes of the peer conditions that it matches.
-    fn verdict(&self, matching: &BTreeSet<u32>) -> Judgement {
+    fn verdict(&self, matching: &BTreeSet<u32>) -> StageVerdict {
         for (range, end) in &self.tiers {
             let first = matching.range(range.clone()).next().and_then(|at| self.peer(*at));
             let decided = first.map_or(tier_default_verdict(*end), |peer| action_verdict(peer.action));
@@ -357,8 +357,8 @@ pub(crate) enum VerdictPlan {
 
 /// A [`PeerTier`] that holds the definitions of its address sets instead of their IDs.
 pub(crate) struct TierPlan {
-    steps: Vec<(PeerDefinitions, Option<Judgement>)>,
-    end: Option<Judgement>,
+    steps: Vec<(PeerDefinitions, Option<StageVerdict>)>,
+    end: Option<StageVerdict>,
 }
 
 impl TierPlan {
@@ -459,18 +459,18 @@ impl CompiledPeer {
 
 /// Returns the verdict of a matching rule, or `None` to continue with the next tier. Definitions never contain `Log`
 /// rules.
-fn action_verdict(action: Action) -> Option<Judgement> {
+fn action_verdict(action: Action) -> Option<StageVerdict> {
     match action {
-        Action::Allow => Some(Judgement::Allow),
-        Action::Deny => Some(Judgement::Deny),
+        Action::Allow => Some(StageVerdict::Allow),
+        Action::Deny => Some(StageVerdict::Deny),
         Action::Pass | Action::Log => None,
     }
 }
 
-fn tier_default_verdict(end: End) -> Option<Judgement> {
+fn tier_default_verdict(end: TierDefault) -> Option<StageVerdict> {
     match end {
-        End::Deny => Some(Judgement::Deny),
-        End::Pass => None,
+        TierDefault::Deny => Some(StageVerdict::Deny),
+        TierDefault::Pass => None,
     }
 }
 

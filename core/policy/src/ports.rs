@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::form::{NamedPort, PortSet, Ports};
-use crate::ranges::{joined, without};
+use crate::ranges::{merge_ranges, without};
 
 /// The protocols that have ports, and therefore named ports: TCP, UDP and SCTP (IANA, Protocol Numbers).
 pub(crate) const WITH_PORTS: [u8; 3] = [6, 17, 132];
@@ -61,7 +61,7 @@ pub(crate) fn resolve_own_ports(set: &PortSet, protocol: u8, own: &[NamedPort]) 
                 }
             }
         }
-        joined(all)
+        merge_ranges(all)
     };
     let any = set.any_of.as_deref().map_or_else(|| vec![ALL_PORTS], ranges);
     without(&any, &ranges(&set.none_of))
@@ -93,7 +93,7 @@ pub(crate) fn resolve_peer_ports(set: &PortSet, protocol: u8, peer_names: &impl 
         PeerPorts { range: (port, port), name, not_names }
     };
     let split_out: BTreeSet<u16> = unwanted.iter().map(|unwanted| unwanted.port).collect();
-    let removed = joined(split_out.iter().map(|port| (*port, *port)).collect());
+    let removed = merge_ranges(split_out.iter().map(|port| (*port, *port)).collect());
     let plain = without(&numbers, &removed).into_iter();
     let plain = plain.map(|range| PeerPorts { range, name: None, not_names: BTreeSet::new() });
     let split_out =
@@ -109,7 +109,7 @@ fn ranges(ports: &[Ports]) -> Vec<(u16, u16)> {
         Ports::Range(first, last) => Some((*first, *last)),
         Ports::Named(_) => None,
     });
-    joined(numbers.collect())
+    merge_ranges(numbers.collect())
 }
 
 #[cfg(test)]

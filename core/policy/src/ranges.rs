@@ -43,7 +43,7 @@ impl Point for IpAddr {
 }
 
 /// Sorts inclusive ranges and merges those that overlap or are adjacent.
-pub(crate) fn joined<T: Point>(mut ranges: Vec<(T, T)>) -> Vec<(T, T)> {
+pub(crate) fn merge_ranges<T: Point>(mut ranges: Vec<(T, T)>) -> Vec<(T, T)> {
     // The stable sort is quick where parts are in order already, as those of network sets are.
     ranges.sort();
     ranges.dedup_by(|(first, last), (_, end)| {
@@ -85,7 +85,7 @@ pub(crate) fn without<T: Point>(ranges: &[(T, T)], removed: &[(T, T)]) -> Vec<(T
 ///
 /// Calls `visit` for each piece from the lowest range start up to `end`, with the tags of the ranges that cover the
 /// piece. Stops early if `visit` returns `None`. Ranges with the same tag must not overlap.
-pub(crate) fn cut<T: Point, W: Copy + Ord>(
+pub(crate) fn split_at_boundaries<T: Point, W: Copy + Ord>(
     ranges: impl IntoIterator<Item = (T, T, W)>,
     end: T,
     mut visit: impl FnMut(T, T, &BTreeSet<W>) -> Option<()>,
@@ -119,7 +119,7 @@ impl AddressRanges {
     /// Returns the union of these CIDRs.
     pub(crate) fn of(nets: impl IntoIterator<Item = Cidr>) -> AddressRanges {
         let ranges = nets.into_iter().map(|net| (net.first(), net.last())).collect();
-        AddressRanges(joined(ranges).into())
+        AddressRanges(merge_ranges(ranges).into())
     }
 
     /// Returns all IPv4 and IPv6 addresses.
@@ -135,7 +135,7 @@ impl AddressRanges {
             Some(only) if parts.is_empty() => only.clone(),
             Some(last) => {
                 let all = parts.into_iter().chain([last]).flat_map(|part| part.iter()).collect();
-                AddressRanges(joined(all).into())
+                AddressRanges(merge_ranges(all).into())
             }
         }
     }
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn overlapping_and_adjacent_ranges_merge() {
-        assert_eq!(joined(vec![(5, 7), (1, 2), (3, 3), (6, 6), (9_u16, 9)]), [(1, 3), (5, 7), (9, 9)]);
+        assert_eq!(merge_ranges(vec![(5, 7), (1, 2), (3, 3), (6, 6), (9_u16, 9)]), [(1, 3), (5, 7), (9, 9)]);
         let halves = nets(&["128.0.0.0/1", "::/0", "0.0.0.0/1", "10.0.0.0/8"]);
         assert_eq!(halves, nets(&["0.0.0.0/0", "::/0"]));
         assert_eq!(halves.iter().count(), 2, "IPv4 and IPv6 ranges are never merged");
@@ -226,7 +226,7 @@ mod tests {
     fn ranges_are_split_at_every_boundary() {
         let mut pieces = Vec::new();
         let ranges = [(10, 20, 0), (15, u16::MAX, 1), (21, 21, 0)];
-        let whole = cut(ranges, u16::MAX, |first, last, tag| {
+        let whole = split_at_boundaries(ranges, u16::MAX, |first, last, tag| {
             pieces.push((first, last, tag.iter().copied().collect::<Vec<_>>()));
             (first < 22).then_some(())
         });

@@ -22,18 +22,18 @@ use self::criteria::MatchCriteria;
 use self::objects::{enforced_id, network_set, services_of, takes_effect, tier_of};
 use crate::engine::{Changes, Engine, Key};
 use crate::explain::{Explanation, Flow};
-use crate::form::{Direction, End, Endpoint, Kind, Policy, PolicyId, Tier};
+use crate::form::{Direction, Endpoint, Kind, Policy, PolicyId, Tier, TierDefault};
 use crate::labels::LabelMap;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
 use crate::services::Services;
 use crate::{authorization, calico, cluster_policy, kubernetes};
 
-pub use self::criteria::Traits;
-pub use self::invalidation::Touched;
+pub use self::criteria::AddressSignature;
+pub use self::invalidation::CacheInvalidation;
 pub(crate) use self::objects::has_http_rules;
 pub use self::objects::host_endpoint;
-pub use self::warnings::Remark;
+pub use self::warnings::PolicyWarning;
 pub(crate) use self::warnings::count_request_rules;
 
 /// All policy objects, together with the engine that compiles them. `K` is the key that identifies an endpoint.
@@ -54,7 +54,7 @@ pub struct Rulebook<K> {
     has_service_mesh: bool,
     /// The pod address pools, without the addresses that nodes have in them.
     pools: AddressRanges,
-    touched: Touched,
+    invalidation: CacheInvalidation,
     /// Lazily computed summary of the selectors, ranges and ports that the rules use.
     criteria: OnceLock<Arc<MatchCriteria>>,
 }
@@ -84,7 +84,7 @@ impl<K> Default for Rulebook<K> {
             is_staged: false,
             has_service_mesh: false,
             pools: AddressRanges::default(),
-            touched: Touched::default(),
+            invalidation: CacheInvalidation::default(),
             criteria: OnceLock::new(),
         }
     }
@@ -165,7 +165,7 @@ impl<K: Key> Rulebook<K> {
     /// Sets a namespace's labels. None means that the Namespace object does not exist.
     pub fn set_namespace(&mut self, name: &Name, labels: Option<LabelMap>) -> Changes<K> {
         if self.engine.namespace(name) != labels.as_ref() {
-            self.touched = Touched::All;
+            self.invalidation = CacheInvalidation::All;
         }
         self.engine.set_namespace(name, labels)
     }
@@ -173,7 +173,7 @@ impl<K: Key> Rulebook<K> {
     /// Sets a service account's labels. None means that the ServiceAccount object does not exist.
     pub fn set_account(&mut self, namespace: &Name, name: &str, labels: Option<LabelMap>) -> Changes<K> {
         if self.engine.account(namespace, name) != labels.as_ref() {
-            self.touched = Touched::All;
+            self.invalidation = CacheInvalidation::All;
         }
         self.engine.set_account(namespace, name, labels)
     }
@@ -195,7 +195,7 @@ impl<K: Key> Rulebook<K> {
         if before != endpoint.as_ref() {
             let both = before.into_iter().chain(&endpoint);
             let addresses = both.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect();
-            self.touched.extend(Touched::Addresses(addresses));
+            self.invalidation.extend(CacheInvalidation::Addresses(addresses));
         }
         self.engine.set_endpoint(key, endpoint)
     }
@@ -203,8 +203,8 @@ impl<K: Key> Rulebook<K> {
     /// Sets which host endpoint's policies apply at each address, as determined from the node's links. None means that
     /// no host endpoint applies. At an address that is not in the map, the host endpoint with the fewest addresses
     /// applies, among those that have the address.
-    pub fn set_judging_hosts(&mut self, judging: BTreeMap<IpAddr, Option<K>>) {
-        self.engine.set_judging_hosts(judging);
+    pub fn set_enforcing_hosts(&mut self, judging: BTreeMap<IpAddr, Option<K>>) {
+        self.engine.set_enforcing_hosts(judging);
     }
 
     /// Applies all pending changes to the engine, and returns the parts of the compiled state that changed.
@@ -212,7 +212,7 @@ impl<K: Key> Rulebook<K> {
         let mut changes = Changes::none();
         let stale = std::mem::take(&mut self.stale);
         if stale != Stale::default() {
-            self.touched = Touched::All;
+            self.invalidation = CacheInvalidation::All;
         }
         let has_rules = !stale.policies.is_empty() || !stale.tiers.is_empty() || !stale.profiles.is_empty();
         if has_rules || !stale.services.is_empty() || stale.service_mesh {
@@ -258,8 +258,8 @@ impl<K: Key> Rulebook<K> {
     }
 
     /// Returns all enforced policies, sorted by name.
-    pub fn written(&self) -> impl Iterator<Item = &Policy> {
-        self.engine.written()
+    pub fn enforced_policies(&self) -> impl Iterator<Item = &Policy> {
+        self.engine.enforced_policies()
     }
 
     /// Returns the verdict for a connection and the rules that led to it.
@@ -451,8 +451,9 @@ impl<K: Key> Rulebook<K> {
         match self.object(PolicyObjectKind::Tier, &key).map(Arc::as_ref) {
             Some(PolicyObject::Tier(tier)) => {
                 let TierSpec { order, default_action } = &tier.spec;
-                let end = if *default_action == RuleAction::Pass { End::Pass } else { End::Deny };
-                Some(Tier { order: *order, name: name.into(), end })
+                let end =
+                    if *default_action == RuleAction::Pass { TierDefault::Pass } else { TierDefault::Deny };
+                Some(Tier { order: *order, name: name.into(), default_action: end })
             }
             _ => Tier::built_in(name),
         }

@@ -10,7 +10,7 @@ use tartan_objects::policy::Protocol;
 use tartan_objects::service::{Backend, ServicePort, ServiceSpec};
 
 use crate::Selector;
-use crate::form::{PortSet, Ports, Remote, Traffic};
+use crate::form::{PeerMatch, PortSet, Ports, Traffic};
 use crate::kubernetes::{pods_with, ports, with_labels, within};
 use crate::labels::BACKENDS;
 use crate::network_sets::{NetworkSet, SetKey};
@@ -45,7 +45,7 @@ impl Services {
     }
 
     /// Returns each target port of a Service, with a condition that matches the backends serving that port.
-    pub(crate) fn servers(&self, name: &ObjectName) -> Vec<(Traffic, Remote)> {
+    pub(crate) fn servers(&self, name: &ObjectName) -> Vec<(Traffic, PeerMatch)> {
         let at = |protocol, port: Ports| {
             let server = PortSet { any_of: Some(vec![port]), none_of: Vec::new() };
             Traffic { protocol, server, client: PortSet::default() }
@@ -54,7 +54,7 @@ impl Services {
             let of_port = |(protocol, port): Port| {
                 let is = Selector::Is(BACKENDS.into(), backends_label(name, (protocol, port)));
                 let ports = port.map_or(Ports::ALL, |port| Ports::Range(port, port));
-                (at(protocol, ports), Remote { selector: Some(is), ..Remote::default() })
+                (at(protocol, ports), PeerMatch { selector: Some(is), ..PeerMatch::default() })
             };
             let served = self.ports(name).into_iter().filter(|(protocol, _)| *protocol != 0);
             return served.map(of_port).collect();
@@ -65,16 +65,16 @@ impl Services {
     }
 
     /// Returns conditions that match the backends of a Service, on any port.
-    pub(crate) fn members(&self, name: &ObjectName) -> Vec<Remote> {
+    pub(crate) fn members(&self, name: &ObjectName) -> Vec<PeerMatch> {
         if self.backends.contains_key(name) {
             let any = Selector::StartsWith(BACKENDS.into(), format!("{name} "));
-            return vec![Remote { selector: Some(any), ..Remote::default() }];
+            return vec![PeerMatch { selector: Some(any), ..PeerMatch::default() }];
         }
         self.pods(name).map(|(_, pods)| pods).into_iter().collect()
     }
 
     /// Finds the Service with this address and TCP port. Returns its name and the target port.
-    pub(crate) fn at(&self, address: SocketAddr) -> Option<(&ObjectName, Ports)> {
+    pub(crate) fn find_by_address(&self, address: SocketAddr) -> Option<(&ObjectName, Ports)> {
         let with_address = self.objects.iter().filter(|(_, spec)| spec.addresses.contains(&address.ip()));
         let mut all = with_address.flat_map(|(name, spec)| spec.ports.iter().map(move |port| (name, port)));
         let is_match = |port: &ServicePort| port.protocol == Protocol::Tcp && port.port == address.port();
@@ -116,7 +116,7 @@ impl Services {
     }
 
     /// Returns a Service's spec and a condition that matches its pods, or `None` if the Service has no selector.
-    fn pods(&self, name: &ObjectName) -> Option<(&ServiceSpec, Remote)> {
+    fn pods(&self, name: &ObjectName) -> Option<(&ServiceSpec, PeerMatch)> {
         Some((self.objects.get(name)?, pods_with(self.selector(name)?)))
     }
 

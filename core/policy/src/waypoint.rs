@@ -8,7 +8,9 @@ use tartan_objects::istio::{GATEWAY_NAME, HBONE, MANAGED, USE_WAYPOINT, WAYPOINT
 use tartan_objects::label::{LabelValue, Labels};
 
 use crate::Selector;
-use crate::form::{Action, Kind, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, TCP, Tier, Traffic};
+use crate::form::{
+    Action, Kind, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, TCP, Tier, Traffic,
+};
 use crate::kubernetes::{pods_with, within};
 use crate::labels::{LabelMap, NAMESPACE, NAMESPACE_PREFIX};
 
@@ -61,11 +63,11 @@ pub(crate) fn users(namespace: &Name, gateway: &Name) -> Selector {
     let own = Selector::Has(USE_WAYPOINT.into());
     let inherited = Selector::Not(Box::new(own)).and(named_by(NAMESPACE_PREFIX));
     let is_user = Selector::Or(vec![named_by(""), inherited]);
-    Selector::Has(NAMESPACE.into()).and(is_user).and(of_none())
+    Selector::Has(NAMESPACE.into()).and(is_user).and(non_waypoint_pods())
 }
 
 /// Returns a selector that excludes the pods of waypoint proxies.
-pub(crate) fn of_none() -> Selector {
+pub(crate) fn non_waypoint_pods() -> Selector {
     let (key, controller) = MANAGED;
     Selector::IsNot(key.into(), controller.into())
 }
@@ -90,9 +92,9 @@ pub(crate) fn policy(gateway: &ObjectName, tier: &str) -> Policy {
         Some(namespace) => within(namespace, is_of_gateway),
         None => is_of_gateway,
     };
-    let tunnel_rule = |number, action, remotes: Option<Vec<Remote>>| Rule {
+    let tunnel_rule = |number, action, remotes: Option<Vec<PeerMatch>>| Rule {
         traffic: Some(vec![tunnels()]),
-        remotes,
+        peers: remotes,
         ..Rule::new(number, action)
     };
     let from_gateway = |action| tunnel_rule(0, action, Some(vec![pods_with(pods)]));
@@ -154,7 +156,7 @@ mod tests {
                 backends: None,
             };
             for gateway in ["shop/w", "shop/v", "ops/w"].map(|name| name.parse::<ObjectName>().unwrap()) {
-                let is_selected = labels.fit(&users(gateway.namespace.as_ref().unwrap(), &gateway.name));
+                let is_selected = labels.matches(&users(gateway.namespace.as_ref().unwrap(), &gateway.name));
                 assert_eq!(is_selected, used.as_ref() == Some(&gateway), "{gateway} {own:?} {inherited:?}");
             }
         }

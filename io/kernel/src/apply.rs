@@ -102,9 +102,9 @@ impl Kernel {
         let steps: Vec<&Step> = steps.iter().filter(|step| matches!(step.key(), Key::Policy(_))).collect();
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let outcome = filter.policy.apply(&steps);
-        self.pending.rows.extend(outcome.told);
+        self.pending.rows.extend(outcome.notices);
         self.pending.policy_stale |= outcome.is_stale;
-        outcome.answers
+        outcome.results
     }
 
     fn apply_sysctls(&mut self, steps: &[Step]) -> Vec<StepResult> {

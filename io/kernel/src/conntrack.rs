@@ -13,7 +13,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Connection;
 use tartan_dataplane::policy::{Epoch, MARK_MASK};
 
-use crate::rtnl::{self, DATAGRAM, Message, Messages, outcome};
+use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages, ack_result};
 use crate::sockets::TcpSockets;
 use crate::wire::{self, Attributes, address, octets};
 use crate::{KernelError, Refused, TcpConnection};
@@ -74,18 +74,18 @@ const MAX_DUMP_ATTEMPTS: usize = 20;
 /// Selects which of Tartan's conntrack marks to clear. A mark holds the policy epoch (a version number that wraps
 /// around) in which the connection was last evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Marks {
+pub(crate) enum MarkFilter {
     All,
     /// Marks whose epoch is in the same half of the epoch range as this one.
     HalfOf(Epoch),
 }
 
-impl Marks {
+impl MarkFilter {
     fn contain(self, mark: u32) -> bool {
         let is_ours = mark & MARK_MASK != 0;
         match self {
-            Marks::All => is_ours,
-            Marks::HalfOf(epoch) => is_ours && (mark & UPPER_HALF_BIT != 0) == epoch.is_upper(),
+            MarkFilter::All => is_ours,
+            MarkFilter::HalfOf(epoch) => is_ours && (mark & UPPER_HALF_BIT != 0) == epoch.is_upper(),
         }
     }
 }
@@ -128,7 +128,7 @@ fn in_use(body: &[u8]) -> Option<Connection> {
         let tcp = wire::find(wire::find(body, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
         wire::find(tcp, CTA_PROTOINFO_TCP_STATE)?.first()
     };
-    let status = || wire::find(body, CTA_STATUS).and_then(wire::short);
+    let status = || wire::find(body, CTA_STATUS).and_then(wire::be_u32);
     let is_in_use = match protocol {
         TCP => state().is_some_and(|state| OPEN_STATES.contains(state)),
         UDP => status().is_some_and(|status| status & IPS_SEEN_REPLY != 0),
@@ -140,7 +140,7 @@ fn in_use(body: &[u8]) -> Option<Connection> {
 /// Finds the original client address of a TCP connection, before any source NAT.
 #[derive(Debug)]
 pub struct ClientLookup {
-    connections: Connections,
+    connections: Conntrack,
     sockets: TcpSockets,
 }
 
@@ -150,7 +150,7 @@ impl ClientLookup {
     /// # Errors
     /// Fails if the netfilter or sock_diag netlink socket cannot be opened.
     pub fn open() -> Result<ClientLookup, KernelError> {
-        Ok(ClientLookup { connections: Connections::open()?, sockets: TcpSockets::open()? })
+        Ok(ClientLookup { connections: Conntrack::open()?, sockets: TcpSockets::open()? })
     }
 
     /// Returns the original source address of a TCP connection. `client` and `server` are the addresses that the server
@@ -174,21 +174,21 @@ impl ClientLookup {
 
 /// A ctnetlink socket for the network namespace in which it was opened.
 #[derive(Debug)]
-pub(crate) struct Connections {
+pub(crate) struct Conntrack {
     socket: Socket,
     sequence: u32,
     buffer: Vec<u8>,
 }
 
-impl Connections {
+impl Conntrack {
     /// # Errors
     /// Fails if the kernel lacks netfilter netlink.
-    pub(crate) fn open() -> Result<Connections, KernelError> {
+    pub(crate) fn open() -> Result<Conntrack, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
-        Ok(Connections { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Conntrack { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Clears the selected marks from all conntrack entries and returns the number of entries affected.
@@ -198,15 +198,15 @@ impl Connections {
     ///
     /// # Errors
     /// Fails if the entries cannot be dumped or updated.
-    pub(crate) fn unmark(&mut self, marks: Marks) -> Result<usize, KernelError> {
+    pub(crate) fn clear_marks(&mut self, marks: MarkFilter) -> Result<usize, KernelError> {
         let filter = match marks {
-            Marks::HalfOf(epoch) if epoch.is_upper() => {
+            MarkFilter::HalfOf(epoch) if epoch.is_upper() => {
                 Attributes::default().number(CTA_MARK, UPPER_HALF_BIT).number(CTA_MARK_MASK, UPPER_HALF_BIT)
             }
             _ => Attributes::default(),
         };
         let has_mark = |body: &[u8]| {
-            let mark = wire::find(body, CTA_MARK).and_then(wire::short);
+            let mark = wire::find(body, CTA_MARK).and_then(wire::be_u32);
             mark.is_some_and(|mark| marks.contain(mark))
         };
         let marked = self.find(&filter, &|message| conntrack_key(message, &has_mark))?;
@@ -221,7 +221,10 @@ impl Connections {
     ///
     /// # Errors
     /// Fails if the entries cannot be dumped or deleted.
-    pub(crate) fn forget(&mut self, should_delete: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
+    pub(crate) fn delete_matching(
+        &mut self,
+        should_delete: &dyn Fn(Flow) -> bool,
+    ) -> Result<(), KernelError> {
         let matches_flow = |body: &[u8]| Flow::read(body).is_some_and(should_delete);
         let found = self.find(&Attributes::default(), &|message| conntrack_key(message, &matches_flow))?;
         found
@@ -246,16 +249,16 @@ impl Connections {
         let mut bytes = Vec::new();
         let reply_tuple = Attributes::default().nested(CTA_TUPLE_REPLY, tuple(server, client));
         self.append(&mut bytes, IPCTNL_MSG_CT_GET, 0, family(client), &reply_tuple);
-        self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+        self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             let mut messages = Messages(&self.buffer);
             let Some(message) = messages.find(|message| message.sequence == self.sequence) else { continue };
             if message.kind != NLMSG_ERROR {
                 let tuple = message.payload.get(4..).and_then(|body| wire::find(body, CTA_TUPLE_ORIG));
                 return Ok(tuple.and_then(parse_tuple).map(|(source, ..)| source.ip()));
             }
-            return match outcome(&message) {
+            return match ack_result(&message) {
                 Err(source) if source.errno != libc::ENOENT => Err(refused("look up", source)),
                 _ => Ok(None),
             };
@@ -273,7 +276,7 @@ impl Connections {
                 return Ok(found);
             }
         }
-        Err(KernelError::Restless)
+        Err(KernelError::DumpInterrupted)
     }
 
     /// Makes one attempt at a dump. Returns `None` if concurrent changes interrupted it.
@@ -284,14 +287,14 @@ impl Connections {
     ) -> Result<Option<Vec<T>>, KernelError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, filter);
-        self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+        self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         let (mut found, mut interrupted) = (Vec::new(), false);
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             for message in Messages(&self.buffer).filter(|message| message.sequence == self.sequence) {
                 interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
-                    outcome(&message).map_err(|source| refused("dump", source))?;
+                    ack_result(&message).map_err(|source| refused("dump", source))?;
                     return Ok((!interrupted).then_some(found));
                 }
                 found.extend(read(&message));
@@ -312,15 +315,15 @@ impl Connections {
             let flags = if position + 1 == connections.len() { NLM_F_ACK } else { 0 };
             self.append(&mut bytes, kind, flags, connection.family, &finish(connection.attributes.clone()));
         }
-        self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+        self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             for message in Messages(&self.buffer).filter(|message| message.kind == NLMSG_ERROR) {
                 let position = message.sequence.wrapping_sub(first) as usize;
                 if position >= connections.len() {
                     continue;
                 }
-                match outcome(&message) {
+                match ack_result(&message) {
                     // ENOENT is not an error: the connection has ended in the meantime.
                     Err(source) if source.errno != libc::ENOENT => return Err(refused("change", source)),
                     _ => {}
@@ -353,16 +356,16 @@ impl Connections {
                     &established(connection),
                 );
             }
-            self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+            self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
             let mut answered = 0;
             while answered < batch.len() {
-                rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+                rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
                 for message in Messages(&self.buffer).filter(|message| message.kind == NLMSG_ERROR) {
                     if message.sequence.wrapping_sub(first) as usize >= batch.len() {
                         continue;
                     }
                     answered += 1;
-                    match outcome(&message) {
+                    match ack_result(&message) {
                         Ok(()) => added += 1,
                         Err(source) if source.errno == libc::EEXIST => {}
                         Err(source) => drop(refusal.get_or_insert(source)),

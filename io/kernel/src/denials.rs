@@ -13,7 +13,7 @@ use tartan_dataplane::Denial;
 
 use crate::nft::LOG_GROUP;
 use crate::nft::uapi::*;
-use crate::rtnl::{self, DATAGRAM, Messages, outcome};
+use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages, ack_result};
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused, netns};
 
@@ -52,7 +52,7 @@ impl DenialLog {
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
-        let mut log = DenialLog { socket, buffer: Vec::with_capacity(DATAGRAM), lost: 0 };
+        let mut log = DenialLog { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN), lost: 0 };
         log.bind_group()?;
         Ok(log)
     }
@@ -105,12 +105,12 @@ impl DenialLog {
             LOG_GROUP,
             &attributes,
         );
-        self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+        self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             // Logged packets may arrive before the acknowledgement.
             if let Some(answer) = Messages(&self.buffer).find(|message| message.kind == NLMSG_ERROR) {
-                return outcome(&answer).map_err(refused);
+                return ack_result(&answer).map_err(refused);
             }
         }
     }

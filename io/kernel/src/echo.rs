@@ -29,7 +29,7 @@ const DROP_ALL: libc::sock_filter = libc::sock_filter { code: 0x06, jt: 0, jf: 0
 
 /// A received ICMP message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heard {
+pub struct IcmpMessage {
     /// The source address.
     pub from: IpAddr,
     /// The start of the message, beginning with the ICMP header. Long messages are truncated.
@@ -93,7 +93,7 @@ impl EchoSockets {
     ///
     /// # Errors
     /// Fails if there is no such device or route, or if the message exceeds the device's MTU.
-    pub fn send_by(&self, device: &IfName, local: IpAddr, remote: IpAddr, message: &[u8]) -> io::Result<()> {
+    pub fn send_via(&self, device: &IfName, local: IpAddr, remote: IpAddr, message: &[u8]) -> io::Result<()> {
         let socket = &self.sockets_for(remote)?.by_device;
         setsockopt(socket, sockopt::BindToDevice, &OsString::from(device.as_str()))?;
         send(socket, local, remote, message)
@@ -110,13 +110,13 @@ impl EchoSockets {
     }
 
     /// Returns the echo replies received since the last call.
-    pub fn answers(&self) -> Vec<(Family, Heard)> {
+    pub fn replies(&self) -> Vec<(Family, IcmpMessage)> {
         self.families.iter().flat_map(|sockets| drain(sockets.family, &sockets.replies)).collect()
     }
 
     /// Returns the echo requests received since the last call. [`EchoSockets::fds`] omits their sockets, so that other
     /// hosts cannot wake the agent by pinging it.
-    pub fn requests(&self) -> Vec<(Family, Heard)> {
+    pub fn requests(&self) -> Vec<(Family, IcmpMessage)> {
         self.families.iter().flat_map(|sockets| drain(sockets.family, &sockets.requests)).collect()
     }
 }
@@ -215,7 +215,7 @@ fn icmp_filter(family: Family, kind: u32, id: Option<u16>) -> Vec<libc::sock_fil
     program
 }
 
-fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, Heard)> {
+fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, IcmpMessage)> {
     let mut messages = Vec::new();
     for _ in 0..MAX_MESSAGES_PER_DRAIN {
         match receive(family, socket) {
@@ -230,7 +230,7 @@ fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, Heard)> {
 }
 
 /// Receives one message. Returns `None` if it is too short or has no source address.
-fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<Heard>> {
+fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<IcmpMessage>> {
     let mut buffer = [0; MAX_READ_LEN];
     let mut parts = [IoSliceMut::new(&mut buffer)];
     let received = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, None, MsgFlags::MSG_DONTWAIT)?;
@@ -245,5 +245,5 @@ fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<Heard>> {
         .as_sockaddr_in()
         .map(|from| IpAddr::V4(from.ip()))
         .or_else(|| address.as_sockaddr_in6().map(|from| IpAddr::V6(from.ip())));
-    Ok(from.zip(message).map(|(from, message)| Heard { from, message: message.into() }))
+    Ok(from.zip(message).map(|(from, message)| IcmpMessage { from, message: message.into() }))
 }

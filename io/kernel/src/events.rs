@@ -17,7 +17,7 @@ use crate::marks::PROTOCOL;
 use crate::read::{LinkInfo, LinkSummary, Links, interface_address, route_key};
 use crate::route_dependencies::RouteDependencies;
 use crate::routes::uses_owned_link;
-use crate::rtnl::{self, DATAGRAM, Message, Messages};
+use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages};
 use crate::{KernelError, qdisc};
 
 /// Receive buffer size for notifications: enough for about 10,000 routes.
@@ -81,7 +81,7 @@ impl Listener {
         for group in groups {
             socket.add_membership(*group).map_err(KernelError::Socket)?;
         }
-        Ok(Listener { socket, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Listener { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Calls `each` for every queued message. Returns false if messages were lost (ENOBUFS, or a truncated datagram).

@@ -65,7 +65,7 @@ impl Kernel {
                 || local.contains(&flow.to.ip()) && added.iter().any(goes_elsewhere)
         };
         let Some(filter) = &mut self.filter else { return };
-        if let Err(error) = filter.policy.forget(&is_stale) {
+        if let Err(error) = filter.policy.delete_connections(&is_stale) {
             tracing::warn!("connections to ports of this node may go on to a pod that is gone: {error}");
         }
     }

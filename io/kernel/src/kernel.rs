@@ -80,8 +80,8 @@ impl Filter {
     }
 
     /// Returns the nftables changes reported since the last call.
-    fn drain_notifications(&mut self) -> nft::Heard {
-        let ports = nft::Ports { ruleset: self.ruleset.port(), policy: self.policy.port() };
+    fn drain_notifications(&mut self) -> nft::Changes {
+        let ports = nft::OwnPortIds { ruleset: self.ruleset.port_id(), policy: self.policy.port_id() };
         let changes = self.listener.drain(ports);
         if changes.foreign {
             self.foreign = None;
@@ -194,8 +194,8 @@ impl Kernel {
 
     /// Sets the file that records for which address families the agent has enabled IP forwarding. The file must not
     /// survive a reboot.
-    pub fn note_forwarding_in(&mut self, path: PathBuf) {
-        self.settings.note_forwarding_in(path);
+    pub fn record_forwarding_in(&mut self, path: PathBuf) {
+        self.settings.record_forwarding_in(path);
     }
 
     /// Sets the policy of the `FORWARD` chain to DROP on a Docker host, for each family whose IP forwarding the agent
@@ -203,7 +203,7 @@ impl Kernel {
     /// can change it afterwards.
     pub(crate) fn set_docker_forward_policy(&mut self) {
         let Some(filter) = &mut self.filter else { return };
-        for family in filter.ruleset.settle_drops(self.settings.enabled_forwarding()) {
+        for family in filter.ruleset.apply_pending_drop_policies(self.settings.enabled_forwarding()) {
             if let Err(error) = self.settings.clear_enabled_forwarding(family) {
                 tracing::warn!("cannot record that the {family} policy of FORWARD was set: {error}");
             }
@@ -349,10 +349,10 @@ impl Kernel {
 
     /// Writes Tartan's nftables tables without the owner flag, as on kernels before 6.9. Other processes can then
     /// change the tables, and their changes are reported as events.
-    pub fn own_no_tables(&mut self) {
+    pub fn disable_table_ownership(&mut self) {
         if let Some(filter) = &mut self.filter {
-            filter.ruleset.own_no_tables();
-            filter.policy.own_no_tables();
+            filter.ruleset.disable_ownership();
+            filter.policy.disable_ownership();
         }
     }
 
@@ -403,7 +403,7 @@ impl Kernel {
         self.receive_events();
         let Some(filter) = &mut self.filter else { return Ok(&[]) };
         if filter.foreign.is_none() {
-            filter.foreign = Some(filter.ruleset.foreign()?);
+            filter.foreign = Some(filter.ruleset.foreign_chains()?);
         }
         Ok(filter.foreign.as_deref().unwrap_or_default())
     }

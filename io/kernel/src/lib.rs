@@ -16,6 +16,7 @@ mod echo;
 mod events;
 mod host_ports;
 mod kernel;
+mod leftovers;
 mod lookup;
 mod marks;
 mod message;
@@ -26,7 +27,6 @@ mod plain;
 mod programs;
 mod qdisc;
 mod read;
-mod remains;
 mod route_dependencies;
 mod routes;
 mod rtnl;
@@ -48,19 +48,19 @@ use thiserror::Error;
 
 pub use conntrack::ClientLookup;
 pub use denials::DenialLog;
-pub use echo::{EchoSockets, Heard};
+pub use echo::{EchoSockets, IcmpMessage};
 pub use events::KernelEvents;
 pub use kernel::Kernel;
+pub use leftovers::{Leftover, Leftovers};
 pub use lookup::RouteMatch;
-pub use marks::{Marks, PROTOCOL, keeps_marks_of_addresses};
+pub use marks::{Marks, PROTOCOL, supports_address_protocol};
 pub use netns::NetnsError;
 pub use nft::{Batch, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;
-pub use remains::{Remain, Remains};
 pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
 pub use tartan_bpf::{BpfError, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;
-pub use usage::Used;
+pub use usage::FdbUsage;
 
 /// Makes all threads allocate from a single malloc arena, so that one thread can reuse memory that another has freed.
 /// The cost is lock contention when threads allocate concurrently. Call this before starting any thread. It has no
@@ -83,7 +83,7 @@ pub enum KernelError {
     Socket(#[source] io::Error),
     /// Sending or receiving failed.
     #[error("cannot talk to the kernel by netlink")]
-    Talk(#[source] io::Error),
+    Io(#[source] io::Error),
     /// The kernel rejected a request.
     #[error("the kernel refused to {action} {object}")]
     Refused {
@@ -97,10 +97,10 @@ pub enum KernelError {
     },
     /// Every attempt to dump a table was interrupted by concurrent changes.
     #[error("the kernel's tables change too fast to be read")]
-    Restless,
+    DumpInterrupted,
     /// The kernel's reply could not be parsed.
     #[error("the kernel's answer about a {what} cannot be read")]
-    Garbled {
+    Malformed {
         /// The kind of object that the reply describes.
         what: &'static str,
     },

@@ -65,7 +65,7 @@ pub(crate) fn is_pod_link_name(name: &str) -> bool {
 }
 
 /// Returns true if the kernel stores a protocol number with each address (`IFA_PROTO`, since Linux 5.18).
-pub fn keeps_marks_of_addresses() -> bool {
+pub fn supports_address_protocol() -> bool {
     uname().is_ok_and(|system| is_at_least(&system.release().to_string_lossy(), (5, 18)))
 }
 

@@ -15,7 +15,7 @@ mod socket;
 pub(crate) mod uapi;
 
 pub use foreign::dropping_input_chains;
-pub(crate) use listen::{Heard, Listener, Ports};
+pub(crate) use listen::{Changes, Listener, OwnPortIds};
 pub(crate) use policy::{LOG_GROUP, Policy, log_prefix};
 pub(crate) use ruleset::Ruleset;
 pub use socket::{Batch, Nftables};

@@ -124,14 +124,14 @@ impl Rtnl {
     /// # Errors
     /// Fails if the gateway is not on a connected network, or if the route already exists.
     pub fn add_route(&mut self, dst: Option<Cidr>, via: IpAddr) -> Result<(), KernelError> {
-        self.add_route_behind(dst, via, 0)
+        self.add_route_with_metric(dst, via, 0)
     }
 
     /// Adds a route via a gateway, with a metric. Among routes to the same destination, the lowest metric wins.
     ///
     /// # Errors
     /// Fails like [`Rtnl::add_route`].
-    pub fn add_route_behind(
+    pub fn add_route_with_metric(
         &mut self,
         dst: Option<Cidr>,
         via: IpAddr,
@@ -183,7 +183,7 @@ impl Rtnl {
             Some(Err(source)) => {
                 Err(KernelError::Refused { action: "find link", object: name.to_string(), source })
             }
-            _ => index.ok_or(KernelError::Garbled { what: "link" }),
+            _ => index.ok_or(KernelError::Malformed { what: "link" }),
         }
     }
 

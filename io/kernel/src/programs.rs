@@ -140,7 +140,7 @@ impl Kernel {
     pub fn use_programs(&mut self, pins: Pins) -> Result<(), BpfError> {
         let Some(filter) = &mut self.filter else { return Err(BpfError::NoNftables) };
         let guards = Guards::load(pins.clone())?;
-        filter.ruleset.leave_to_programs(true);
+        filter.ruleset.set_bpf_guards(true);
         let (elements, links) = (BTreeMap::new(), BTreeMap::new());
         self.programs = Some(Programs { guards, pins, elements, links, has_taken_over: false });
         Ok(())
@@ -152,7 +152,7 @@ impl Kernel {
         self.programs = None;
         self.former_programs = Some(pins);
         if let Some(filter) = &mut self.filter {
-            filter.ruleset.leave_to_programs(false);
+            filter.ruleset.set_bpf_guards(false);
         }
         self.pending.ruleset_stale = true;
     }

@@ -26,7 +26,7 @@ const MAX_BATCH_REQUESTS: usize = 64;
 /// A batch is sent once it reaches this many bytes.
 const MAX_BATCH_BYTES: usize = 32 << 10;
 /// Buffer size for reading one datagram. A dump or notification datagram is at most 32 KiB (`netlink_recvmsg`).
-pub(crate) const DATAGRAM: usize = 64 << 10;
+pub(crate) const MAX_DATAGRAM_LEN: usize = 64 << 10;
 /// Receive buffer size for the replies to one batch. A link message takes about 4 KiB including overhead.
 const RECEIVE_BUFFER_SIZE: usize = 2 << 20;
 /// Maximum number of attempts at a dump that concurrent changes keep interrupting (`NLM_F_DUMP_INTR`).
@@ -196,7 +196,7 @@ impl Rtnl {
         // memory.
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10))
             .map_err(|e| KernelError::Socket(e.into()))?;
-        Ok(Rtnl { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Rtnl { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Opens a socket in another network namespace.
@@ -258,23 +258,23 @@ impl Rtnl {
                 return Ok(dump);
             }
         }
-        Err(KernelError::Restless)
+        Err(KernelError::DumpInterrupted)
     }
 
     /// Makes one attempt at a dump. Returns `None` if concurrent changes interrupted it.
     fn try_dump(&mut self, request: Request) -> Result<Option<Dump>, KernelError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, request);
-        self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+        self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         let mut dump = Vec::new();
         let mut interrupted = false;
         loop {
-            self.receive().map_err(KernelError::Talk)?;
+            self.receive().map_err(KernelError::Io)?;
             // Skip leftover messages from an earlier dump that failed midway. They have a different sequence number.
             for message in Messages(&self.buffer).filter(|m| m.sequence == self.sequence) {
                 interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
-                    return match outcome(&message) {
+                    return match ack_result(&message) {
                         Ok(()) => Ok((!interrupted).then_some(Dump(dump))),
                         Err(source) => {
                             Err(KernelError::Refused { action: "dump", object: "table".into(), source })
@@ -320,7 +320,7 @@ impl Rtnl {
                     continue;
                 }
                 if message.kind == NLMSG_ERROR {
-                    answers.insert(position, outcome(&message));
+                    answers.insert(position, ack_result(&message));
                 } else {
                     reply(position, message);
                 }
@@ -385,7 +385,7 @@ impl AsFd for Rtnl {
 }
 
 /// Returns the result in an NLMSG_ERROR or NLMSG_DONE message. Both start with a negative errno, or 0 for success.
-pub(crate) fn outcome(message: &Message<'_>) -> Result<(), Refused> {
+pub(crate) fn ack_result(message: &Message<'_>) -> Result<(), Refused> {
     let errno = (message.word(0) as i32).wrapping_neg();
     if errno <= 0 {
         return Ok(());

@@ -9,7 +9,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 
 use crate::KernelError;
-use crate::rtnl::{self, DATAGRAM, Messages, outcome};
+use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages, ack_result};
 use crate::wire::octets;
 
 /// Looks up TCP sockets in the network namespace in which it was opened.
@@ -27,7 +27,7 @@ impl TcpSockets {
         let socket = rtnl::socket(NETLINK_SOCK_DIAG).map_err(KernelError::Socket)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10))
             .map_err(|errno| KernelError::Socket(errno.into()))?;
-        Ok(TcpSockets { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(TcpSockets { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Returns true if a socket exists for the connection from `local` to `remote`. The kernel uses a hash lookup, so
@@ -39,16 +39,16 @@ impl TcpSockets {
         /// From include/net/tcp_states.h.
         const TCP_LISTEN: u8 = 10;
         self.sequence = self.sequence.wrapping_add(1);
-        self.socket.send(&lookup_request(self.sequence, local, remote), 0).map_err(KernelError::Talk)?;
+        self.socket.send(&lookup_request(self.sequence, local, remote), 0).map_err(KernelError::Io)?;
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             let mut messages = Messages(&self.buffer);
             let Some(message) = messages.find(|message| message.sequence == self.sequence) else { continue };
             if message.kind != NLMSG_ERROR {
                 // If no connection matches, the kernel returns the socket that listens on the port (`inet_lookup`).
                 return Ok(message.byte(1) != TCP_LISTEN);
             }
-            return match outcome(&message) {
+            return match ack_result(&message) {
                 Err(source) if source.errno != libc::ENOENT => {
                     Err(KernelError::Refused { action: "look up", object: "a TCP socket".into(), source })
                 }

@@ -71,7 +71,7 @@ impl Settings {
         self.saved_loopback_keys.clear();
     }
 
-    pub(crate) fn note_forwarding_in(&mut self, file: PathBuf) {
+    pub(crate) fn record_forwarding_in(&mut self, file: PathBuf) {
         self.forwarding = Some(file);
     }
 
@@ -193,7 +193,7 @@ pub fn saved(folder: &Path, file: &Path) -> io::Result<Vec<Saved>> {
 ///
 /// # Errors
 /// Fails if the key is not a network sysctl, or if the sysctl cannot be read or written.
-pub fn give_back(folder: &Path, saved: &Saved) -> io::Result<Option<String>> {
+pub fn restore(folder: &Path, saved: &Saved) -> io::Result<Option<String>> {
     let Some(path) = path_of(folder, &saved.key) else { return Err(io::ErrorKind::InvalidInput.into()) };
     // `saved.now` may be outdated: restoring a global forwarding sysctl may have changed this one.
     let now = match fs::read_to_string(&path) {
@@ -362,7 +362,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("sysctls.json");
         let saved = |file: &Path| saved(Path::new(FOLDER), file);
-        let give_back = |saved: &Saved| give_back(Path::new(FOLDER), saved);
+        let give_back = |saved: &Saved| restore(Path::new(FOLDER), saved);
         assert_eq!(saved(&file).unwrap(), []);
         for key in [
             "kernel/core_pattern",

@@ -54,7 +54,7 @@ impl TcpConnection {
             }
             Ok(sockets)
         };
-        Ok(connections(&netns::run_in(netns, read)?.map_err(KernelError::Talk)?))
+        Ok(connections(&netns::run_in(netns, read)?.map_err(KernelError::Io)?))
     }
 }
 

@@ -16,7 +16,7 @@ const USER_HZ: u32 = 100;
 
 /// The time since an FDB entry was last used to send a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Used {
+pub struct FdbUsage {
     /// The inner destination MAC address.
     pub mac: Mac,
     /// The time since the last use.
@@ -40,7 +40,7 @@ impl Kernel {
     ///
     /// # Errors
     /// Fails if the device does not exist or the dump fails.
-    pub fn last_used(&mut self, device: &IfName) -> Result<Vec<Used>, KernelError> {
+    pub fn last_used(&mut self, device: &IfName) -> Result<Vec<FdbUsage>, KernelError> {
         let index = self.requests.index(device)?;
         let dump = self.requests.dump(&tables::fdb(index))?;
         let used = dump.messages().filter_map(|message| match message.parse() {
@@ -63,7 +63,7 @@ fn tx_packets(link: &Message<'_>) -> Option<u64> {
     stats.get(TX_PACKETS_OFFSET..)?.first_chunk().map(|bytes| u64::from_ne_bytes(*bytes))
 }
 
-fn used(attributes: &[NeighbourAttribute]) -> Option<Used> {
+fn used(attributes: &[NeighbourAttribute]) -> Option<FdbUsage> {
     let mut mac = None;
     let mut ticks = None;
     for attribute in attributes {
@@ -75,5 +75,5 @@ fn used(attributes: &[NeighbourAttribute]) -> Option<Used> {
             _ => {}
         }
     }
-    Some(Used { mac: mac?, ago: Duration::from_secs(1) * ticks? / USER_HZ })
+    Some(FdbUsage { mac: mac?, ago: Duration::from_secs(1) * ticks? / USER_HZ })
 }

@@ -74,12 +74,12 @@ pub(crate) fn message(
 
 /// Iterates over the types and values of the attributes in `bytes`. Stops at the first malformed attribute.
 pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    marked(bytes).map(|(kind, _, value)| (kind, value))
+    attributes_with_nested_flag(bytes).map(|(kind, _, value)| (kind, value))
 }
 
 /// Iterates like [`attributes`], and also yields whether each attribute has the `NLA_F_NESTED` flag. The kernel does
 /// not set that flag on all nested attributes.
-pub(crate) fn marked(mut bytes: &[u8]) -> impl Iterator<Item = (u16, bool, &[u8])> {
+pub(crate) fn attributes_with_nested_flag(mut bytes: &[u8]) -> impl Iterator<Item = (u16, bool, &[u8])> {
     std::iter::from_fn(move || {
         let (head, _) = bytes.split_first_chunk::<4>()?;
         let [a, b, c, d] = *head;
@@ -101,12 +101,12 @@ pub(crate) fn text(value: &[u8]) -> Option<&str> {
 }
 
 /// Decodes a big-endian `u32`.
-pub(crate) fn short(value: &[u8]) -> Option<u32> {
+pub(crate) fn be_u32(value: &[u8]) -> Option<u32> {
     value.try_into().ok().map(u32::from_be_bytes)
 }
 
 /// Decodes a big-endian `u64`.
-pub(crate) fn long(value: &[u8]) -> Option<u64> {
+pub(crate) fn be_u64(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_be_bytes)
 }
 

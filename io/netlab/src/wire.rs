@@ -211,7 +211,7 @@ impl Plug {
         on_wire.sync_carrier(&bridge);
         for layout in layout.by_family() {
             on_node.add_address(&interface, layout.address_on(self.link, index)?)?;
-            on_node.add_route_behind(None, layout.router(self.link)?.address(), metric)?;
+            on_node.add_route_with_metric(None, layout.router(self.link)?.address(), metric)?;
         }
         Ok(())
     }

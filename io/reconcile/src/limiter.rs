@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_reason_names_the_cause() {
-        let error = KernelError::Talk(ErrorKind::TimedOut.into());
+        let error = KernelError::Io(ErrorKind::TimedOut.into());
         assert_eq!(in_words(&error), "cannot talk to the kernel by netlink: timed out");
     }
 }

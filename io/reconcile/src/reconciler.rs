@@ -496,7 +496,7 @@ impl<S: Ord + Clone> Reconciler<S> {
             Key::Policy(gone) if self.observed.rows.get(&key).is_none() => {
                 let wants = self.desired.rows();
                 match gone {
-                    PolicyKey::Judge => self.dirty.extend(wants.policy_keys().cloned()),
+                    PolicyKey::Table => self.dirty.extend(wants.policy_keys().cloned()),
                     PolicyKey::PeerSet(id) => self.dirty.extend(wants.member_keys(*id).cloned()),
                     _ => {}
                 }

@@ -12,7 +12,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
 
 use tartan_dataplane::policy::{
-    Direction, Epoch, Judge, Judgement, PeerSet, PeerSetEntry, PeerSetId, PolicyRow,
+    Direction, Epoch, PeerSet, PeerSetEntry, PeerSetId, PolicyRow, PolicyTable, StageVerdict,
 };
 use tartan_dataplane::{
     Address, ForeignLink, KernelState, Key, Link, LinkKind, Neighbor, NetnsRole, NetnsToken, NextHop,
@@ -477,10 +477,10 @@ fn settings_are_read_back() {
 /// A table of policies with one member of one kind of remotes.
 fn policies(epoch: u64) -> Vec<Row> {
     let id = PeerSetId(1);
-    let (direction, otherwise) = (Direction::Ingress, Judgement::Deny);
-    let (address, judgement) = ("10.0.0.1".parse().unwrap(), Judgement::Allow);
+    let (direction, otherwise) = (Direction::Ingress, StageVerdict::Deny);
+    let (address, judgement) = ("10.0.0.1".parse().unwrap(), StageVerdict::Allow);
     let rows = [
-        PolicyRow::Judge(Judge { intact: true, epoch: Epoch::of(epoch), stages: BTreeSet::new() }),
+        PolicyRow::Table(PolicyTable { intact: true, epoch: Epoch::of(epoch), stages: BTreeSet::new() }),
         PolicyRow::PeerSet(PeerSet {
             id,
             direction,

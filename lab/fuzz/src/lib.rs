@@ -96,7 +96,7 @@ fn holds(object: &Object) {
     book.set_endpoint(&0, Some(pod));
     book.settle();
     let engine = book.engine();
-    for id in engine.everything().identities {
+    for id in engine.all_as_changes().identities {
         let identity = engine.identity(id).unwrap();
         assert!(identity.classes.iter().all(|class| engine.peer_set(class.peers).is_some()), "{stored}");
     }

@@ -1,8 +1,8 @@
 //! Paths of requests that are to pass for others.
 
 use tartan_objects::call::{CallMatch, HttpRequest, Pattern, TextMatch};
-use tartan_policy::call::{Call, HttpCall, fits};
 use tartan_policy::form::Action;
+use tartan_policy::request::{NormalizedRequest, ProxyRequest, matches_request};
 
 const PREFIX: &str = "pub";
 
@@ -11,8 +11,8 @@ fn is_admitted(path: &str) -> bool {
     let prefix = Pattern::Prefix(format!("/{PREFIX}"));
     let paths = TextMatch { any_of: vec![prefix], none_of: Vec::new() };
     let request = HttpRequest { method: "GET".into(), path: path.into(), host: String::new() };
-    let call = Call { http: Some(HttpCall::from(&request)), by_istio: false };
-    fits(&CallMatch { paths, ..CallMatch::default() }, &call, Action::Allow)
+    let call = ProxyRequest { http: Some(NormalizedRequest::from(&request)), by_istio: false };
+    matches_request(&CallMatch { paths, ..CallMatch::default() }, &call, Action::Allow)
 }
 
 /// What a server has between the slashes that decodes the path once and resolves nothing.

@@ -27,7 +27,7 @@
 //! `$everything` to all addresses of the family. `@x/a` expands to the bare address. A node's address is the one that
 //! pods see.
 //!
-//! Pods listen on [`world::SERVED`]. A few cases probe other ports, and the pod must listen on those during the probe.
+//! Pods listen on [`world::SERVED_PORTS`]. A few cases probe other ports, and the pod must listen on those during the probe.
 
 pub mod world;
 
@@ -76,7 +76,7 @@ pub struct Expectation {
     /// The source port, if the case specifies one.
     pub client_port: Option<u16>,
     /// Maps (client, server) to true if the probe must get through. The names come from [`world::locations`].
-    pub cells: BTreeMap<(String, String), bool>,
+    pub matrix: BTreeMap<(String, String), bool>,
 }
 
 /// The traffic that is sent to test reachability.
@@ -116,7 +116,7 @@ fn case(folder: &Path, range: &dyn Fn(&str) -> String) -> Case {
             }
             ["expect", ref arguments @ ..] => {
                 let (probe, client_port) = probe(arguments).unwrap_or_else(|| panic!("{}", at()));
-                steps.push(Step::Expect(Expectation { line, probe, client_port, cells: all_allowed() }));
+                steps.push(Step::Expect(Expectation { line, probe, client_port, matrix: all_allowed() }));
             }
             [verdict @ ("allow" | "deny"), from, "->", to] => match steps.last_mut() {
                 Some(Step::Expect(expectation)) => expectation.mark(from, to, verdict == "allow", &at()),
@@ -201,7 +201,7 @@ impl Expectation {
         let (from, to) = (matching_locations(from, at), matching_locations(to, at));
         for pair in from.iter().flat_map(|from| to.iter().map(move |to| (from.clone(), to.clone()))) {
             let passes = passes || pair.0 == pair.1;
-            self.cells.insert(pair, passes);
+            self.matrix.insert(pair, passes);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! - [`mod@reference`] evaluates policies as their documentation describes them, without the compiler.
 //! - [`cases`] reads the scenarios in this crate's `cases` directory, each with its expected verdicts.
 //! - [`generate`] generates random clusters, policies and flows.
-//! - [`crowd`] fills the compiler with many policies and endpoints, for scale tests.
+//! - [`large_cluster`] fills the compiler with many policies and endpoints, for scale tests.
 #![allow(missing_docs, reason = "many fields of test data only repeat their names")]
 #![allow(
     clippy::unwrap_used,
@@ -14,6 +14,6 @@
 )]
 
 pub mod cases;
-pub mod crowd;
 pub mod generate;
+pub mod large_cluster;
 pub mod reference;

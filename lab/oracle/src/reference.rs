@@ -50,7 +50,7 @@ use tartan_objects::object::PolicyObject;
 use tartan_objects::policy::{Direction, IpBlock, NetworkPolicy, Peer, PolicyPort, Ports, Protocol};
 use tartan_selector::Labels;
 
-pub use tiers::{request_verdict, verdict, verdict_of_end};
+pub use tiers::{one_sided_verdict, request_verdict, verdict};
 
 /// The label that the API server adds to every namespace (Kubernetes, "Automatic labelling" of namespaces).
 pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
@@ -209,7 +209,7 @@ impl fmt::Display for PolicyName {
 }
 
 /// Returns a protocol's number (IANA, "Assigned Internet Protocol Numbers").
-pub fn number_of(protocol: Protocol) -> u8 {
+pub fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => 6,
         Protocol::Udp => 17,
@@ -343,7 +343,7 @@ impl RuleMatcher<'_> {
     }
 
     fn is_port(&self, port: &PolicyPort) -> bool {
-        number_of(port.protocol) == self.flow.protocol
+        protocol_number(port.protocol) == self.flow.protocol
             && match &port.ports {
                 Ports::All => true,
                 Ports::Range(first, last) => (*first..=*last).contains(&self.flow.port),

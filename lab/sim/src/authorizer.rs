@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use tartan_decide::{RefusedCall, Touched};
+use tartan_decide::{CacheInvalidation, RefusedCall};
 use tartan_model::AttachmentKey;
 use tartand::authorizer::Authorizer;
 
@@ -18,7 +18,7 @@ pub struct FakeAuthorizer(Mutex<Answered>);
 #[derive(Debug, Default)]
 struct Answered {
     pods: BTreeSet<AttachmentKey>,
-    touched: Touched,
+    touched: CacheInvalidation,
 }
 
 impl FakeAuthorizer {
@@ -28,7 +28,7 @@ impl FakeAuthorizer {
     }
 
     /// What has changed for answers since this was last asked.
-    pub fn take_touched(&self) -> Touched {
+    pub fn take_touched(&self) -> CacheInvalidation {
         mem::take(&mut self.answered().touched)
     }
 
@@ -47,7 +47,7 @@ impl Authorizer for FakeAuthorizer {
         assert!(self.answered().pods.remove(pod), "{pod} is not answered");
     }
 
-    fn forget(&self, touched: &Touched) {
+    fn forget(&self, touched: &CacheInvalidation) {
         self.answered().touched.extend(touched.clone());
     }
 

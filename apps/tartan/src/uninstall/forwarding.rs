@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tartan_kernel::Remains;
+use tartan_kernel::Leftovers;
 use tartan_kernel::sysctl::Saved;
 use tartan_model::{Family, IfName};
 
@@ -17,7 +17,7 @@ pub(super) struct Forwarding(BTreeSet<(Family, IfName)>);
 impl Forwarding {
     /// Looks for such bridges. An unreadable kernel is reported by the steps that clear it.
     pub(super) fn find(places: &Places) -> Forwarding {
-        let bridges = Remains::open(places.pins.clone()).and_then(|mut kernel| kernel.routed_bridges());
+        let bridges = Leftovers::open(places.pins.clone()).and_then(|mut kernel| kernel.routed_bridges());
         Forwarding(bridges.unwrap_or_default())
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use tartan_decide::{Lasts, ProxyAnswer, ProxyQuestion, Touched};
+use tartan_decide::{CacheInvalidation, Lasts, ProxyAnswer, ProxyQuestion};
 use tartan_model::AttachmentKey;
 
 /// The most answers that are kept; all go when there are more.
@@ -74,11 +74,11 @@ impl<W> Answers<W> {
     }
 
     /// Forgets answers that depend on what has changed.
-    pub(super) fn forget(&mut self, touched: &Touched) {
+    pub(super) fn forget(&mut self, touched: &CacheInvalidation) {
         self.number += 1;
         match touched {
-            Touched::All => self.known.clear(),
-            Touched::Addresses(addresses) => self.known.retain(|question, answer| {
+            CacheInvalidation::All => self.known.clear(),
+            CacheInvalidation::Addresses(addresses) => self.known.retain(|question, answer| {
                 let ends = [question.client, question.server.ip()];
                 answer.lasts() == Lasts::WhileEndsStay && !ends.iter().any(|end| addresses.contains(end))
             }),
@@ -138,7 +138,7 @@ mod tests {
         let mut answers = Answers::default();
         let asked = question("web", "10.244.0.7", 40_000);
         answers.find(&asked, 1);
-        answers.forget(&Touched::All);
+        answers.forget(&CacheInvalidation::All);
         // A request that comes now does not get an answer of before.
         assert!(matches!(answers.find(&asked, 2), Found::Waits(Some(1))));
         assert_eq!(answers.put(0, &asked, &other_account()), [1]);
@@ -160,10 +160,10 @@ mod tests {
         let all = [&one, &other, &by_node];
         let left = |mut answers: Answers<u8>| all.map(|question| is_known(&mut answers, question));
         let mut answers = filled();
-        answers.forget(&Touched::Addresses(BTreeSet::from([one.client])));
+        answers.forget(&CacheInvalidation::Addresses(BTreeSet::from([one.client])));
         assert_eq!(left(answers), [false, true, false]);
         let mut answers = filled();
-        answers.forget(&Touched::Addresses(BTreeSet::from([one.server.ip()])));
+        answers.forget(&CacheInvalidation::Addresses(BTreeSet::from([one.server.ip()])));
         assert_eq!(left(answers), [false; 3]);
         let mut answers = filled();
         answers.close(&one.proxy);

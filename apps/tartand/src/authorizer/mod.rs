@@ -12,7 +12,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tartan_decide::{ProxyAnswer, ProxyQuestion, RefusedCall, Touched};
+use tartan_decide::{CacheInvalidation, ProxyAnswer, ProxyQuestion, RefusedCall};
 use tartan_model::AttachmentKey;
 
 pub use thread::AuthorizerThread;
@@ -35,7 +35,7 @@ pub trait Authorizer: Send + Sync {
     fn close(&self, pod: &AttachmentKey);
 
     /// Ends answers that depend on what has changed.
-    fn forget(&self, touched: &Touched);
+    fn forget(&self, touched: &CacheInvalidation);
 
     /// Whether the pod's proxy has asked anything since it is answered.
     fn has_asked(&self, pod: &AttachmentKey) -> bool;

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use tartan_authz::{Answer, Check, Judge, Reply, Server};
-use tartan_decide::{Call, HttpCall, Lasts, ProxyAnswer, ProxyQuestion, RefusedCall, Step, Touched};
+use tartan_decide::{
+    CacheInvalidation, Lasts, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest, RefusedCall, Step,
+};
 use tartan_kernel::{ClientLookup, KernelError};
 use tartan_model::{AttachmentKey, Verdict};
 use tartan_objects::call::HttpRequest;
@@ -101,7 +103,7 @@ impl Authorizer for AuthorizerThread {
         closed.iter().for_each(|number| server.iter().for_each(|server| server.close(*number)));
     }
 
-    fn forget(&self, touched: &Touched) {
+    fn forget(&self, touched: &CacheInvalidation) {
         self.judge.state().answers.forget(touched);
     }
 
@@ -226,8 +228,8 @@ impl ProxyJudge {
                 Answer::Deny(format!("a certificate of {account}"))
             }
             ProxyAnswer::Calls { calls, by_istio, .. } => {
-                let http = request.http.as_ref().map(HttpCall::from);
-                match calls.judge(&Call { http, by_istio: *by_istio }) {
+                let http = request.http.as_ref().map(NormalizedRequest::from);
+                match calls.evaluate(&ProxyRequest { http, by_istio: *by_istio }) {
                     (Verdict::Allow, step) => Answer::Allow(rule_of(step)),
                     (Verdict::Deny, step) => {
                         self.note_refused(&request, None, step);

@@ -64,7 +64,7 @@ fn wait_for_answers(check: &mut ConnectivityCheck<NodeName>, sockets: &EchoSocke
         // An interrupted wait looks once too often, which is harmless.
         let _ = poll(&mut fds, PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX));
         let now: Moment = start.elapsed();
-        for (family, heard) in sockets.answers() {
+        for (family, heard) in sockets.replies() {
             if let Some(echo) = decode(family, &heard.message).filter(|echo| echo.kind == EchoKind::Reply) {
                 check.answered(Reply { from: heard.from, nonce: echo.nonce }, now);
             }

@@ -164,7 +164,7 @@ impl Prober {
 
     fn receive_answers(&mut self, now: Moment) {
         let Some(sockets) = &self.sockets else { return };
-        for (family, heard) in sockets.answers() {
+        for (family, heard) in sockets.replies() {
             if let Some(Echo { kind: EchoKind::Reply, nonce, .. }) = decode(family, &heard.message) {
                 self.engine.answered(Reply { from: heard.from, nonce }, now);
             }
@@ -230,7 +230,7 @@ impl Prober {
 fn send(sockets: &EchoSockets, probe: &Probe, id: u16) -> io::Result<()> {
     let message = encode(probe, id);
     match &probe.device {
-        Some(device) => sockets.send_by(device, probe.local, probe.remote, &message),
+        Some(device) => sockets.send_via(device, probe.local, probe.remote, &message),
         None => sockets.send(probe.local, probe.remote, &message),
     }
 }

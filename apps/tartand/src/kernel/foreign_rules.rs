@@ -38,7 +38,7 @@ impl ForeignRules {
         self.blocking = match found {
             Ok(found) => found.iter().map(ToString::to_string).collect(),
             // Another program changes its rules all the time just now: the last reading stands until the next.
-            Err(KernelError::Restless) => return,
+            Err(KernelError::DumpInterrupted) => return,
             Err(error) => vec![format!("cannot read whether other rules let pods' packets pass: {error}")],
         };
     }

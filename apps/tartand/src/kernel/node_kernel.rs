@@ -13,8 +13,8 @@ use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, ForeignChain, NetnsToken};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
-    DenialLog, Denied, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection, Used,
-    keeps_marks_of_addresses,
+    DenialLog, Denied, FdbUsage, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection,
+    supports_address_protocol,
 };
 use tartan_model::{Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
 use tartan_reconcile::Dataplane;
@@ -174,7 +174,7 @@ pub trait NodeKernel: Dataplane {
     ///
     /// # Errors
     /// When the kernel cannot be read.
-    fn last_used(&mut self, device: &IfName) -> Result<Vec<Used>, KernelError>;
+    fn last_used(&mut self, device: &IfName) -> Result<Vec<FdbUsage>, KernelError>;
 }
 
 impl NodeKernel for Kernel {
@@ -198,7 +198,7 @@ impl NodeKernel for Kernel {
     }
 
     fn marks_addresses(&self) -> bool {
-        keeps_marks_of_addresses()
+        supports_address_protocol()
     }
 
     fn is_guarded_by_programs(&self) -> bool {
@@ -310,7 +310,7 @@ impl NodeKernel for Kernel {
         Kernel::sent_packets(self, devices)
     }
 
-    fn last_used(&mut self, device: &IfName) -> Result<Vec<Used>, KernelError> {
+    fn last_used(&mut self, device: &IfName) -> Result<Vec<FdbUsage>, KernelError> {
         Kernel::last_used(self, device)
     }
 }

@@ -12,7 +12,7 @@ use crate::state::NodeState;
 
 /// Tells the node's kernel who opened the connections of this node and its pods, if policies are about to be enforced first.
 pub(super) fn tell(state: &NodeState, kernel: &mut KernelSync<impl NodeKernel>) {
-    if kernel.view().observed().rows.policy(PolicyKey::Judge).is_some() {
+    if kernel.view().observed().rows.policy(PolicyKey::Table).is_some() {
         return;
     }
     let pods = state.world().workloads.endpoints().map(|attached| &attached.endpoint);

@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_decide::{RefusedCall, Touched, Update, query};
+use tartan_decide::{CacheInvalidation, RefusedCall, Update, query};
 use tartan_model::{AttachmentKey, Endpoint};
 
 use crate::authorizer::Authorizer;
@@ -130,7 +130,7 @@ impl Pods {
     }
 
     /// Ends answers to proxies that depend on what has changed.
-    pub(crate) fn forget_answers(&self, touched: &Touched) {
+    pub(crate) fn forget_answers(&self, touched: &CacheInvalidation) {
         if !touched.is_empty() {
             self.proxies.authorizer.forget(touched);
         }

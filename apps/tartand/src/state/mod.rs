@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use tartan_decide::{
-    Attach, Condition, Decision, Effects, Phase, Refused, ReleasedAddress, Reservation, Scope, Touched,
-    Update, World,
+    Attach, CacheInvalidation, Condition, Decision, Effects, Phase, Refused, ReleasedAddress, Reservation,
+    Scope, Update, World,
 };
 use tartan_model::{AttachmentKey, InterfaceAddress};
 use tracing::{error, warn};
@@ -156,7 +156,7 @@ impl NodeState {
     }
 
     /// Takes what has changed since the last time, as far as answers to proxies depend on it.
-    pub(crate) fn take_touched(&mut self) -> Touched {
+    pub(crate) fn take_touched(&mut self) -> CacheInvalidation {
         self.world.take_touched()
     }
 

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Instant;
 
 use proxy::{CHECK, OK, Proxy, UNAVAILABLE, field, framed, peer};
-use tartan_decide::{Calls, Lasts, ProxyAnswer, ProxyQuestion, Touched};
+use tartan_decide::{CacheInvalidation, Lasts, ProxyAnswer, ProxyQuestion, RequestRules};
 use tartan_model::AttachmentKey;
 use tartand::authorizer::{Answered, Authorizer, AuthorizerThread, QuestionSink};
 use tartand::metrics::Metrics;
@@ -69,7 +69,7 @@ fn pod() -> AttachmentKey {
 }
 
 fn allows(lasts: Lasts) -> ProxyAnswer {
-    ProxyAnswer::Calls { calls: Calls::default(), by_istio: false, lasts }
+    ProxyAnswer::Calls { calls: RequestRules::default(), by_istio: false, lasts }
 }
 
 /// A request of a client.
@@ -91,7 +91,7 @@ fn the_event_loop_is_asked_again_when_something_has_changed() {
     assert!(setup.authorizer.has_asked(&pod()));
     assert_eq!(setup.questions(), 1);
     *setup.answer.lock().unwrap() = ProxyAnswer::OtherAccount { account: "shop/frontend".into() };
-    setup.authorizer.forget(&Touched::All);
+    setup.authorizer.forget(&CacheInvalidation::All);
     let start = Instant::now();
     let (status, message) = proxy.check(&request("10.244.0.7"));
     assert!(status == OK && message.ends_with(b"shop/frontend"), "{message:?}");

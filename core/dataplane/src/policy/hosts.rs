@@ -11,7 +11,7 @@ use super::{IdentityId, PolicyKey, by};
 /// What a link of the node is judged by at a stage in a direction. Answers are judged as their connection: the link that they
 /// leave by stands for the one that it came in by.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct HostJudged {
+pub struct HostBinding {
     /// The stage.
     pub stage: Stage,
     /// The direction, as the node sees it. [`Stage::BeforeDnat`] has ingress only.
@@ -29,7 +29,7 @@ pub struct HostJudged {
 
 /// Connections of the node that pass whatever policies say: without them no node would ever hear of a better policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Open {
+pub struct FailsafeRule {
     /// Ingress for those that others open, egress for those of the node.
     pub direction: Direction,
     /// The other ends.
@@ -40,12 +40,12 @@ pub struct Open {
     pub port: Option<u16>,
 }
 
-impl HostJudged {
+impl HostBinding {
     pub(super) fn key(&self) -> PolicyKey {
         let mut link = [0; IfName::MAX];
         let name = self.interface.as_ref().map(IfName::as_str).unwrap_or_default();
         link.iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from);
-        PolicyKey::HostJudged(self.stage, self.direction, link)
+        PolicyKey::HostBinding(self.stage, self.direction, link)
     }
 
     /// The identities that it leads to, some of them several times.
@@ -54,9 +54,9 @@ impl HostJudged {
     }
 }
 
-impl Open {
+impl FailsafeRule {
     /// Whether some connection is one of both: the kernel refuses two such.
-    pub(crate) fn overlaps(&self, other: &Open) -> bool {
+    pub(crate) fn overlaps(&self, other: &FailsafeRule) -> bool {
         self.direction == other.direction
             && self.protocol == other.protocol
             && self.peers.overlaps(&other.peers)
@@ -64,7 +64,7 @@ impl Open {
     }
 
     /// Whether it has every connection of another one.
-    pub fn covers(&self, other: &Open) -> bool {
+    pub fn covers(&self, other: &FailsafeRule) -> bool {
         self.direction == other.direction
             && self.protocol == other.protocol
             && self.peers.covers(&other.peers)
@@ -82,7 +82,7 @@ pub(super) const fn word(stage: Stage) -> &'static str {
     }
 }
 
-impl fmt::Display for HostJudged {
+impl fmt::Display for HostBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "policy {} {} ", word(self.stage), self.direction)?;
         match &self.interface {
@@ -96,7 +96,7 @@ impl fmt::Display for HostJudged {
     }
 }
 
-impl fmt::Display for Open {
+impl fmt::Display for FailsafeRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = match self.direction {
             Direction::Ingress => "from",
@@ -114,8 +114,12 @@ mod tests {
     #[test]
     fn what_covers_another_has_all_of_it() {
         let direction = Direction::Ingress;
-        let open =
-            |peers: &str, protocol, port| Open { direction, peers: peers.parse().unwrap(), protocol, port };
+        let open = |peers: &str, protocol, port| FailsafeRule {
+            direction,
+            peers: peers.parse().unwrap(),
+            protocol,
+            port,
+        };
         let ssh = open("0.0.0.0/0", 6, Some(22));
         assert!(ssh.covers(&ssh) && ssh.covers(&open("10.0.0.0/8", 6, Some(22))));
         let others = [("10.0.0.0/8", 6, 80), ("10.0.0.0/8", 17, 22), ("::/0", 6, 22)];
@@ -125,7 +129,7 @@ mod tests {
         let near = open("10.0.0.0/8", 6, Some(22));
         assert!(!near.covers(&ssh) && near.overlaps(&ssh));
         assert!(open("0.0.0.0/0", 1, None).covers(&open("10.0.0.0/8", 1, None)));
-        let out = Open { direction: Direction::Egress, ..ssh.clone() };
+        let out = FailsafeRule { direction: Direction::Egress, ..ssh.clone() };
         assert!(!ssh.covers(&out) && !out.covers(&ssh));
     }
 }

@@ -222,7 +222,7 @@ proptest! {
             Step::Remove { row: Row::Element(element) } => {
                 want.get(&Key::Ruleset).is_some() && element.value.is_exclusive()
             }
-            Step::Remove { row: Row::Policy(PolicyRow::Open(_)) } => true,
+            Step::Remove { row: Row::Policy(PolicyRow::Failsafe(_)) } => true,
             _ => false,
         };
         let gone = steps.iter().filter(|step| is_range(step)).count();

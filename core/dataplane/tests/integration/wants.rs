@@ -6,8 +6,9 @@ use std::num::NonZeroU8;
 use proptest::prelude::*;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judge, Judged, Judgement,
-    Open, Own, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow, PortClass, Stage,
+    AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
+    IdentityId, Own, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow, PolicyTable, PortClass,
+    Stage, StageVerdict,
 };
 use tartan_dataplane::*;
 use tartan_model::{Family, IfName, Mtu};
@@ -108,8 +109,8 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
     let epoch = Epoch::of(dice.roll(3).into());
     let stages = [vec![], vec![Stage::Local], vec![Stage::Local, Stage::Forwarded]];
     let stages = dice.pick(&stages).unwrap();
-    let of_table = Judge { intact: true, epoch, stages: stages.iter().copied().collect() };
-    let mut rows = vec![PolicyRow::Judge(of_table)];
+    let of_table = PolicyTable { intact: true, epoch, stages: stages.iter().copied().collect() };
+    let mut rows = vec![PolicyRow::Table(of_table)];
     let sets: Vec<AddressSetId> = (0..3).filter(|_| dice.is()).map(AddressSetId).collect();
     rows.extend(sets.iter().map(|id| want_addresses(dice, *id)));
     let remotes: Vec<PeerSetId> = (0..4).filter(|_| dice.is()).map(PeerSetId).collect();
@@ -132,7 +133,7 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
         let addresses = if stage == Stage::Local { &["10.0.1.5", "fd00::5"][..] } else { &[] };
         for address in some(dice, addresses) {
             let about = format!("pod {}", dice.roll(2));
-            rows.push(PolicyRow::Judged(Judged { direction, address, identity: id, about }));
+            rows.push(PolicyRow::AddressBinding(AddressBinding { direction, address, identity: id, about }));
             rows.push(PolicyRow::Own(Own { address, is_isolated: dice.is(), is_judged_to_node: dice.is() }));
         }
     }
@@ -156,12 +157,12 @@ fn want_host(dice: &mut Dice, stage: Stage, identities: &[IdentityId]) -> Vec<Po
         let Some(otherwise) = dice.pick(&identities).filter(|_| dice.is()) else { continue };
         let (direction, about) = (direction_of(otherwise.0), format!("host endpoint {}", dice.roll(2)));
         let own = Vec::new();
-        rows.push(PolicyRow::HostJudged(HostJudged { stage, direction, interface, own, otherwise, about }));
+        rows.push(PolicyRow::HostBinding(HostBinding { stage, direction, interface, own, otherwise, about }));
     }
     let peers = dice.pick(&["0.0.0.0/0", "10.0.0.0/8"]).filter(|_| stage == Stage::Local && dice.is());
     rows.extend(peers.map(|peers| {
         let (peers, port) = (peers.parse().unwrap(), Some(22));
-        PolicyRow::Open(Open { direction: Direction::Ingress, peers, protocol: 6, port })
+        PolicyRow::Failsafe(FailsafeRule { direction: Direction::Ingress, peers, protocol: 6, port })
     }));
     rows
 }
@@ -170,7 +171,7 @@ fn want_remotes(dice: &mut Dice, id: PeerSetId, sets: &[AddressSetId]) -> Vec<Po
     let range = (ip("10.3.0.0"), ip("10.3.0.255"), judgement(dice));
     let ranges = if dice.is() { vec![range] } else { Vec::new() };
     let otherwise = judgement(dice);
-    let tier = |set| PeerTier { steps: vec![(set, Some(Judgement::Allow))], end: Some(otherwise) };
+    let tier = |set| PeerTier { steps: vec![(set, Some(StageVerdict::Allow))], end: Some(otherwise) };
     let tiers: Vec<PeerTier> = dice.pick(sets).filter(|_| ranges.is_empty()).map(tier).into_iter().collect();
     let (direction, is_logged) = (direction_of(id.0), dice.is());
     let row = PeerSet { id, direction, by_packet: false, is_logged, ranges, otherwise, tiers };
@@ -193,8 +194,8 @@ fn direction_of(id: u64) -> Direction {
     if id.is_multiple_of(2) { Direction::Ingress } else { Direction::Egress }
 }
 
-fn judgement(dice: &mut Dice) -> Judgement {
-    if dice.is() { Judgement::Allow } else { Judgement::Deny }
+fn judgement(dice: &mut Dice) -> StageVerdict {
+    if dice.is() { StageVerdict::Allow } else { StageVerdict::Deny }
 }
 
 /// Keys for some peers, and policies at times.

@@ -162,7 +162,7 @@ fn set_network(world: &mut World, name: NetworkName, new: Option<Network>) -> Ef
         return Effects::default();
     }
     let checks_egress_to_node =
-        |network: &Option<Network>| network.as_ref().is_some_and(Network::judges_egress_to_node);
+        |network: &Option<Network>| network.as_ref().is_some_and(Network::has_policy_to_node);
     if checks_egress_to_node(&old) != checks_egress_to_node(&new) {
         world.policy.invalidate_verdicts();
     }

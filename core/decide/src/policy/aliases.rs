@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_dataplane::receiver_tag;
-use tartan_model::{Direction, Family, Judgement, Mac};
+use tartan_model::{Direction, Family, Mac, StageVerdict};
 use tartan_policy::explain::Flow;
 use tartan_policy::{Changes, Engine};
 
@@ -71,7 +71,7 @@ pub(crate) struct Aliases {
     by_name: BTreeMap<IpAddr, Vec<Alias>>,
     /// The names of each assigned address.
     by_address: BTreeMap<IpAddr, Vec<IpAddr>>,
-    entries: BTreeMap<(u64, IpAddr), Judgement>,
+    entries: BTreeMap<(u64, IpAddr), StageVerdict>,
 }
 
 impl Aliases {
@@ -153,22 +153,22 @@ impl Aliases {
     }
 
     /// The entry that an alias needs in a peer set. Of several pods with one alias the strictest verdict holds.
-    fn compute(&self, id: u64, name: IpAddr, engine: &Engine<EndpointId>) -> Option<Judgement> {
+    fn compute(&self, id: u64, name: IpAddr, engine: &Engine<EndpointId>) -> Option<StageVerdict> {
         let set = engine.peer_set(id).filter(|set| !set.by_packet)?;
         let aliases = self.by_name.get(&name)?;
         let is_tag = aliases.iter().any(|alias| alias.kind == AliasKind::Receiver);
         let is_remote = aliases.iter().all(|alias| matches!(alias.kind, AliasKind::Remote(_)));
-        if is_tag && set.direction == Direction::Ingress || is_remote && engine.tells_only_local(id) {
+        if is_tag && set.direction == Direction::Ingress || is_remote && engine.has_only_local_peers(id) {
             return None;
         }
-        let judgement = aliases.iter().filter_map(|alias| engine.judgement(id, alias.address)).max()?;
+        let judgement = aliases.iter().filter_map(|alias| engine.peer_verdict(id, alias.address)).max()?;
         // The kernel denies a tag without an entry.
-        let without_entry = if is_tag { Judgement::Deny } else { engine.judgement(id, name)? };
+        let without_entry = if is_tag { StageVerdict::Deny } else { engine.peer_verdict(id, name)? };
         (judgement != without_entry).then_some(judgement)
     }
 
     /// The entry of an alias in a peer set.
-    pub(crate) fn entry(&self, id: u64, name: IpAddr) -> Option<Judgement> {
+    pub(crate) fn entry(&self, id: u64, name: IpAddr) -> Option<StageVerdict> {
         self.entries.get(&(id, name)).copied()
     }
 

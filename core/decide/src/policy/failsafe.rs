@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tartan_dataplane::policy::{Direction, Open};
+use tartan_dataplane::policy::{Direction, FailsafeRule};
 use tartan_model::{Cidr, Encryption, Family, Node, NodeName, ObjectName, ProtocolNumber};
 use tartan_objects::calico::{FailsafePort, FelixSpec};
 use tartan_objects::network::Network;
@@ -48,7 +48,7 @@ const OUTBOUND: [(u8, u16); 9] = [
 ];
 
 /// The connections of a node that stay open: what holds the cluster together, and the failsafe ports. No two share anything.
-pub(crate) fn rules_of(policy: &PolicyState, inputs: PolicyInputs<'_>, node: &NodeName) -> Vec<Open> {
+pub(crate) fn rules_of(policy: &PolicyState, inputs: PolicyInputs<'_>, node: &NodeName) -> Vec<FailsafeRule> {
     let known = match node == inputs.local.name() {
         true => inputs.local.node(),
         false => inputs.peers.all().find(|other| other.name == *node).cloned(),
@@ -63,34 +63,43 @@ pub(crate) fn rules_at(
     name: &NodeName,
     node: Option<&Node>,
     ports: &BTreeSet<(u8, Option<u16>)>,
-) -> Vec<Open> {
+) -> Vec<FailsafeRule> {
     let mut all = Vec::new();
     for direction in Direction::ALL {
         let with_all = ports.iter().copied().flat_map(|(protocol, port)| {
-            Family::ALL.map(|family| Open { direction, peers: Cidr::everything(family), protocol, port })
+            Family::ALL.map(|family| FailsafeRule {
+                direction,
+                peers: Cidr::everything(family),
+                protocol,
+                port,
+            })
         });
         all.extend(with_all);
         // Probes of paths go between nodes' addresses among pods.
         all.extend(inputs.networks.iter().flat_map(Network::ranges).map(|range| {
             let protocol = if range.family() == Family::Ipv4 { 1 } else { 58 };
-            Open { direction, peers: range, protocol, port: None }
+            FailsafeRule { direction, peers: range, protocol, port: None }
         }));
         all.extend(configured_rules(policy, name, direction));
     }
     for server in inputs.local.store_servers() {
         let (address, port) = (server.ip(), Some(server.port()));
-        let to_it =
-            |protocol| Open { direction: Direction::Egress, peers: Cidr::host(address), protocol, port };
+        let to_it = |protocol| FailsafeRule {
+            direction: Direction::Egress,
+            peers: Cidr::host(address),
+            protocol,
+            port,
+        };
         let is_resolver = server.port() == DNS;
         all.push(to_it(TCP));
         all.extend(is_resolver.then(|| to_it(UDP)));
         // A node may have the store itself: then the others come here.
         if !is_resolver && node.is_some_and(|node| node.all_addresses().any(|own| own == address)) {
             let peers = Cidr::everything(Family::of(address));
-            all.push(Open { direction: Direction::Ingress, peers, protocol: TCP, port });
+            all.push(FailsafeRule { direction: Direction::Ingress, peers, protocol: TCP, port });
         }
     }
-    let mut distinct: Vec<Open> = Vec::new();
+    let mut distinct: Vec<FailsafeRule> = Vec::new();
     for open in all {
         if !distinct.iter().any(|other| other.covers(&open)) {
             distinct.retain(|other| !open.covers(other));
@@ -117,7 +126,7 @@ pub(crate) fn cluster_ports(inputs: PolicyInputs<'_>) -> BTreeSet<(u8, Option<u1
 }
 
 /// The failsafe ports of a node: those of a FelixConfiguration of its own, of that of all nodes, or Calico's.
-fn configured_rules(policy: &PolicyState, node: &NodeName, direction: Direction) -> Vec<Open> {
+fn configured_rules(policy: &PolicyState, node: &NodeName, direction: Direction) -> Vec<FailsafeRule> {
     let names = [format!("node.{node}"), "default".to_owned()];
     let written = names.iter().find_map(|name| written(felix_settings(policy, name)?, direction));
     let usual = || {
@@ -129,7 +138,7 @@ fn configured_rules(policy: &PolicyState, node: &NodeName, direction: Direction)
         let everywhere = || Family::ALL.map(Cidr::everything).to_vec();
         let port = protocol.has_ports().then_some(port);
         let peers = net.map_or_else(everywhere, |net| vec![net]);
-        peers.into_iter().map(move |peers| Open { direction, peers, protocol: protocol.0, port })
+        peers.into_iter().map(move |peers| FailsafeRule { direction, peers, protocol: protocol.0, port })
     };
     written.cloned().unwrap_or_else(usual).into_iter().flat_map(open).collect()
 }
@@ -143,7 +152,7 @@ fn felix_settings<'a>(policy: &'a PolicyState, name: &str) -> Option<&'a FelixSp
 }
 
 /// Whether a connection is among these, as the node sees it that is its end in this direction.
-pub(crate) fn is_among(open: &[Open], direction: Direction, flow: &Flow) -> bool {
+pub(crate) fn is_among(open: &[FailsafeRule], direction: Direction, flow: &Flow) -> bool {
     let other = match direction {
         Direction::Ingress => flow.client,
         Direction::Egress => flow.server,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tartan_dataplane::policy as rows;
-use tartan_dataplane::policy::{Direction, Judgement, PolicyRow, Stage};
+use tartan_dataplane::policy::{Direction, PolicyRow, Stage, StageVerdict};
 use tartan_model::Name;
 use tartan_policy::HostIdentity;
 
@@ -44,8 +44,8 @@ pub(crate) fn passing_rows(policy: &PolicyState) -> Vec<PolicyRow> {
     let of_place = |(stage, direction)| {
         let id = passing_id(stage, direction);
         let (by_packet, otherwise) = match stage {
-            Stage::Local | Stage::Forwarded => (false, Judgement::Allow),
-            Stage::BeforeDnat | Stage::Untracked => (true, Judgement::Undecided),
+            Stage::Local | Stage::Forwarded => (false, StageVerdict::Allow),
+            Stage::BeforeDnat | Stage::Untracked => (true, StageVerdict::Undecided),
         };
         let everybody = rows::PeerSet {
             id: rows::PeerSetId(id),
@@ -76,9 +76,9 @@ pub(crate) fn over_limit(policy: &PolicyState) -> Vec<Condition> {
         let mut identities = identities_of_host(policy, endpoint);
         let found = identities.find_map(|judged| {
             let ids = judged.own.iter().map(|(_, _, id)| *id).chain([judged.otherwise]);
-            ids.filter_map(|id| policy.engine().identity(id)).find(|identity| identity.too_much)
+            ids.filter_map(|id| policy.engine().identity(id)).find(|identity| identity.exceeds_limit)
         })?;
-        let (endpoint, policies) = (endpoint.clone(), found.about.clone());
+        let (endpoint, policies) = (endpoint.clone(), found.description.clone());
         Some(Condition::TooMuchHostPolicy { endpoint, policies })
     };
     policy.hosts().links().values().filter_map(too_much).collect()
@@ -92,7 +92,7 @@ pub(crate) fn host_rows(policy: &PolicyState, name: &Name) -> Vec<PolicyRow> {
     let row = |stage, direction, own, otherwise| {
         let (interface, about) = (interface.clone(), about.clone());
         let otherwise = rows::IdentityId(otherwise);
-        PolicyRow::HostJudged(rows::HostJudged { stage, direction, interface, own, otherwise, about })
+        PolicyRow::HostBinding(rows::HostBinding { stage, direction, interface, own, otherwise, about })
     };
     let judged = identities_of_host(policy, name).map(|identity| {
         let own = identity.own.iter().map(|(first, last, id)| (*first, *last, rows::IdentityId(*id)));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_dataplane::policy::Open;
+use tartan_dataplane::policy::FailsafeRule;
 use tartan_model::{IfName, Name};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
 use tartan_objects::object::PolicyObject;
@@ -33,7 +33,7 @@ pub(crate) struct HostEndpoints {
     /// Host endpoints of this node that give only addresses, none of which is on a known interface.
     without_link: Vec<Name>,
     /// The connections of this node that are allowed regardless of policy.
-    failsafe: Vec<Open>,
+    failsafe: Vec<FailsafeRule>,
     stale: StaleNodes,
 }
 
@@ -99,7 +99,7 @@ impl HostEndpoints {
         &self.without_link
     }
 
-    pub(super) fn failsafe(&self) -> &[Open] {
+    pub(super) fn failsafe(&self) -> &[FailsafeRule] {
         &self.failsafe
     }
 
@@ -158,7 +158,7 @@ impl HostEndpoints {
     }
 
     /// Returns true if the links or the rules changed.
-    pub(super) fn set_links(&mut self, links: HostLinks, failsafe: Vec<Open>) -> bool {
+    pub(super) fn set_links(&mut self, links: HostLinks, failsafe: Vec<FailsafeRule>) -> bool {
         assign(&mut self.links, links) | assign(&mut self.failsafe, failsafe)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::AttachmentKey;
-use tartan_policy::Touched;
+use tartan_policy::CacheInvalidation;
 
 use crate::maps::{assign, put};
 
@@ -14,7 +14,7 @@ pub(crate) struct Proxies {
     /// For each pod with an authorization socket: true if this agent listens on it, false if another process does.
     sockets: BTreeMap<AttachmentKey, bool>,
     /// The changes outside the policy compiler that invalidate cached answers.
-    touched: Touched,
+    touched: CacheInvalidation,
     /// True if the compiler was told that a network has a service mesh.
     is_meshed: bool,
     /// True if the compiler's list of pod and node addresses is outdated.
@@ -59,7 +59,7 @@ impl Proxies {
     }
 
     pub(super) fn invalidate_addresses(&mut self) {
-        self.touched = Touched::All;
+        self.touched = CacheInvalidation::All;
         self.are_addresses_stale = true;
     }
 
@@ -67,7 +67,7 @@ impl Proxies {
         std::mem::take(&mut self.are_addresses_stale)
     }
 
-    pub(super) fn take_touched(&mut self) -> Touched {
+    pub(super) fn take_touched(&mut self) -> CacheInvalidation {
         std::mem::take(&mut self.touched)
     }
 }

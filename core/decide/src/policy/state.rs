@@ -12,7 +12,7 @@ use tartan_objects::object::{PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_policy::form::NamedPort;
-use tartan_policy::{Changes, Engine, Rulebook, Touched};
+use tartan_policy::{CacheInvalidation, Changes, Engine, Rulebook};
 
 use crate::addresses::inner_addresses;
 use crate::maps::{Interner, assign, put};
@@ -93,7 +93,7 @@ impl PolicyState {
 
     /// Returns the number of policies, of all kinds, that are not staged.
     pub fn enforced_count(&self) -> usize {
-        self.engine().policies()
+        self.engine().policy_count()
     }
 
     /// Returns the address by which policies evaluate a pod: a bridged pod's link-local address stands for its assigned one.
@@ -138,7 +138,7 @@ impl PolicyState {
     pub(crate) fn scopes(&self) -> BTreeSet<Scope> {
         let mut scopes = self.hosts.scopes();
         scopes.extend(self.aliases.scopes());
-        scopes.extend(compiler_scopes(self.engine().everything()));
+        scopes.extend(compiler_scopes(self.engine().all_as_changes()));
         scopes
     }
 
@@ -229,9 +229,9 @@ impl PolicyState {
     }
 
     /// Returns and clears the changes that invalidate cached answers to proxies.
-    pub(crate) fn take_touched(&mut self) -> Touched {
+    pub(crate) fn take_touched(&mut self) -> CacheInvalidation {
         let mut touched = self.proxies.take_touched();
-        touched.extend(self.book.take_touched());
+        touched.extend(self.book.take_invalidation());
         touched
     }
 
@@ -349,7 +349,7 @@ impl PolicyState {
             }
         }
         // A change to a remote pod needs a new epoch only if it changes a verdict.
-        self.needs_new_epoch |= changes.is_about_verdicts() || !scopes.is_empty();
+        self.needs_new_epoch |= changes.affects_verdicts() || !scopes.is_empty();
         scopes.extend(self.aliases.follow(&changes, self.book.engine()));
         scopes.extend(compiler_scopes(changes));
         scopes
@@ -388,7 +388,7 @@ impl PolicyState {
         }
         scopes.extend(self.refresh_links(inputs));
         let enforcing = host_links::enforcing_hosts(self, inputs);
-        self.book.set_judging_hosts(enforcing);
+        self.book.set_enforcing_hosts(enforcing);
         scopes
     }
 

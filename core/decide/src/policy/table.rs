@@ -33,7 +33,7 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
         Scope::PeerSet(id) => peer_set_row(world, *id).map(rows::PolicyRow::PeerSet),
         Scope::PeerSetEntry(id, address) => {
             let of_alias = || world.policy.aliases().entry(*id, *address);
-            world.policy.engine().member(*id, *address).or_else(of_alias).map(|judgement| {
+            world.policy.engine().peer_set_entry(*id, *address).or_else(of_alias).map(|judgement| {
                 let (set, address) = (rows::PeerSetId(*id), *address);
                 rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, judgement })
             })
@@ -50,7 +50,12 @@ fn remote_rows(world: &World, address: IpAddr) -> Vec<rows::PolicyRow> {
     let identities = world.policy.engine().remote_identities(alias.map_or(address, |(_, assigned)| assigned));
     let judged = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, identity)| {
         let identity = rows::IdentityId(identity?);
-        Some(rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about: String::new() }))
+        Some(rows::PolicyRow::AddressBinding(rows::AddressBinding {
+            direction,
+            address,
+            identity,
+            about: String::new(),
+        }))
     });
     judged.chain(alias.map(|(mac, _)| rows::PolicyRow::Station(mac))).collect()
 }
@@ -61,8 +66,8 @@ fn table_rows(world: &World) -> Vec<rows::PolicyRow> {
         return Vec::new();
     }
     let (epoch, stages) = (rows::Epoch::of(world.policy.epoch()), host_rows::host_stages(&world.policy));
-    let judge = rows::PolicyRow::Judge(rows::Judge { intact: true, epoch, stages });
-    let open = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Open);
+    let judge = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages });
+    let open = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Failsafe);
     [judge].into_iter().chain(open).chain(host_rows::passing_rows(&world.policy)).collect()
 }
 
@@ -86,7 +91,7 @@ fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
         stage: identity.stage,
         ports: ports.collect(),
         otherwise: rows::PeerSetId(identity.otherwise),
-        about: identity.about.clone(),
+        about: identity.description.clone(),
         is_remote: identity.is_remote,
     })
 }
@@ -94,7 +99,7 @@ fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
 /// The engine's last tier may pass connections on, to what is said of all others. In the kernel it says that itself.
 fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
     let set = world.policy.engine().peer_set(id)?;
-    let step = |(id, judgement): &(u64, Option<rows::Judgement>)| (rows::AddressSetId(*id), *judgement);
+    let step = |(id, judgement): &(u64, Option<rows::StageVerdict>)| (rows::AddressSetId(*id), *judgement);
     let tier = |tier: &PeerTier| {
         let steps = tier.steps.iter().map(step).collect();
         rows::PeerTier { steps, end: tier.end }
@@ -123,7 +128,7 @@ pub(crate) fn over_limit(world: &World, endpoint: &Endpoint) -> Option<Condition
     let holder = EndpointId::pod(world.local.id(), &endpoint.key);
     let identities = world.policy.engine().identities_of(&holder).into_iter().flatten();
     let mut found = identities.filter_map(|id| world.policy.engine().identity(id));
-    let about = found.find(|identity| identity.too_much)?.about.clone();
+    let about = found.find(|identity| identity.exceeds_limit)?.description.clone();
     Some(Condition::TooMuchPolicy { pod: endpoint.pod.clone(), policies: about })
 }
 
@@ -141,13 +146,13 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
     let identities: Vec<(Direction, u64)> = identities.filter_map(|(of, id)| Some((of, id?))).collect();
     let about: String = endpoint.pod.to_string().chars().take(100).collect();
     let network = world.networks.get(&endpoint.network);
-    let is_judged_to_node = network.is_some_and(Network::judges_egress_to_node);
+    let is_judged_to_node = network.is_some_and(Network::has_policy_to_node);
     let is_isolated = !identities.is_empty();
     let of_address = |address: IpAddr, directions: &[Direction]| {
         let judged = identities.iter().filter(|(direction, _)| directions.contains(direction));
         let judged = judged.map(|(direction, id)| {
             let (direction, identity, about) = (*direction, rows::IdentityId(*id), about.clone());
-            rows::PolicyRow::Judged(rows::Judged { direction, address, identity, about })
+            rows::PolicyRow::AddressBinding(rows::AddressBinding { direction, address, identity, about })
         });
         let is_judged_to_node = is_judged_to_node && directions.contains(&Direction::Egress);
         let own = rows::PolicyRow::Own(rows::Own { address, is_isolated, is_judged_to_node });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tartan_model::{Attachment, Encryption, Endpoint, KNOWN_KINDS, Names, Node};
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
-use tartan_policy::Remark;
+use tartan_policy::PolicyWarning;
 
 use crate::policy::host_rows;
 use crate::policy::state::PolicyInputs;
@@ -21,7 +21,7 @@ pub(crate) const ENFORCED: [PolicyObjectKind; 3] = [
 /// Returns the warnings about the current policies.
 pub(super) fn compute(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec<Condition> {
     let is_meshed = inputs.networks.has_service_mesh();
-    let of_objects = policy.book().remarks().into_iter().filter_map(|remark| condition(remark, is_meshed));
+    let of_objects = policy.book().warnings().into_iter().filter_map(|remark| condition(remark, is_meshed));
     let without_link = policy.hosts().without_link().iter().cloned();
     of_objects
         .chain(without_link.map(|endpoint| Condition::NoHostLink { endpoint }))
@@ -99,16 +99,20 @@ fn lacking_service_mesh(inputs: PolicyInputs<'_>) -> Option<Condition> {
     (nodes.count() > 0).then_some(Condition::LackingServiceMesh { nodes })
 }
 
-fn condition(remark: Remark, is_meshed: bool) -> Option<Condition> {
+fn condition(remark: PolicyWarning, is_meshed: bool) -> Option<Condition> {
     Some(match remark {
-        Remark::NoTier { tier, policies } => Condition::NoTier { tier, policies: Names::of(policies) },
-        Remark::AsksCalls { policy, rules, .. } if !is_meshed => Condition::IdleCallRules { policy, rules },
+        PolicyWarning::MissingTier { tier, policies } => {
+            Condition::NoTier { tier, policies: Names::of(policies) }
+        }
+        PolicyWarning::NeedsProxy { policy, rules, .. } if !is_meshed => {
+            Condition::IdleCallRules { policy, rules }
+        }
         // All pods that it is about have a proxy.
-        Remark::AsksCalls { unasked, .. } if unasked.is_empty() => return None,
-        Remark::AsksCalls { policy, rules, unasked } => {
+        PolicyWarning::NeedsProxy { pods_without_proxy: unasked, .. } if unasked.is_empty() => return None,
+        PolicyWarning::NeedsProxy { policy, rules, pods_without_proxy: unasked } => {
             Condition::UnaskedCallRules { policy, rules, pods: Names::of(unasked) }
         }
-        Remark::Closed { policy, rules } => Condition::ClosedRules { policy, rules },
-        Remark::NoProfile { endpoint, profile } => Condition::NoProfile { endpoint, profile },
+        PolicyWarning::FailsClosed { policy, rules } => Condition::ClosedRules { policy, rules },
+        PolicyWarning::MissingProfile { endpoint, profile } => Condition::NoProfile { endpoint, profile },
     })
 }

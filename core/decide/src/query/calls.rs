@@ -8,9 +8,9 @@ use tartan_model::{AttachmentKey, Endpoint, ObjectName, PodName};
 use tartan_objects::call::HttpRequest;
 use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
 use tartan_objects::label::Labels;
-use tartan_policy::call::Certificate;
-use tartan_policy::calls::Calls;
 use tartan_policy::explain::{Flow, Step};
+use tartan_policy::request::Certificate;
+use tartan_policy::request_rules::RequestRules;
 
 use crate::policy::endpoints::EndpointId;
 use crate::{Phase, World, addresses};
@@ -55,7 +55,7 @@ pub enum ProxyAnswer {
     /// Requests in it are judged by these rules.
     Calls {
         /// The rules.
-        calls: Calls,
+        calls: RequestRules,
         /// The proxy is Istio's, which also judges what only itself can see.
         by_istio: bool,
         /// How long this holds.
@@ -141,7 +141,7 @@ fn answer_sidecar(world: &World, asked: &ProxyQuestion, pod: &Endpoint, labels: 
     let by_istio = is_istios(labels);
     if is_own_node || client.is_loopback() || pod.addresses.contains(&client) {
         let lasts = Lasts::WhileNothingChanges;
-        return ProxyAnswer::Calls { calls: Calls::default(), by_istio, lasts };
+        return ProxyAnswer::Calls { calls: RequestRules::default(), by_istio, lasts };
     }
     answer_calls(world, asked, &[asked.server], &asked.principal, by_istio, Lasts::WhileEndsStay)
 }
@@ -152,7 +152,7 @@ fn answer_waypoint(world: &World, asked: &ProxyQuestion, waypoint: &ObjectName) 
     let (servers, lasts) = if is_pod {
         (vec![asked.server], Lasts::WhileEndsStay)
     } else {
-        let behind = world.policy.book().behind(asked.server);
+        let behind = world.policy.book().service_backends(asked.server);
         (behind.unwrap_or_default(), Lasts::WhileNothingChanges)
     };
     let uses_it = |server: &SocketAddr| {
@@ -181,12 +181,12 @@ fn answer_calls(
         Err(account) => return ProxyAnswer::OtherAccount { account: account.to_string() },
     };
     let (client, client_port) = (asked.client, asked.client_port);
-    let mut calls = Calls::default();
+    let mut calls = RequestRules::default();
     for server in servers {
         let flow = Flow { client, server: server.ip(), protocol: TCP, port: server.port(), client_port };
-        calls.extend(world.policy.book().calls(&flow, &certificate));
+        calls.extend(world.policy.book().request_rules(&flow, &certificate));
     }
-    let lasts = if calls.goes_by_client_port() { Lasts::Once } else { lasts };
+    let lasts = if calls.depends_on_client_port() { Lasts::Once } else { lasts };
     ProxyAnswer::Calls { calls, by_istio, lasts }
 }
 
@@ -212,9 +212,9 @@ fn verify_certificate(world: &World, asked: &ProxyQuestion, uri: &str) -> Result
 
 /// Whether any policy asks about requests, or certificates.
 pub fn asks_about_calls(world: &World) -> bool {
-    let policies = world.policy.book().written();
+    let policies = world.policy.book().enforced_policies();
     let mut rules = policies.filter_map(|policy| policy.ingress.as_deref()).flatten();
-    world.networks.has_service_mesh() && rules.any(|rule| rule.asks_call())
+    world.networks.has_service_mesh() && rules.any(|rule| rule.needs_proxy())
 }
 
 /// Returns those of these pods that connections reach in which single requests are to be refused, each with a port.
@@ -227,8 +227,8 @@ pub fn reached_by_calls(
         let Connection { protocol, client, server } = **connection;
         let (port, client_port) = (server.port(), client.port());
         let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
-        let calls = || world.policy.book().calls(&flow, &Certificate::Unknown);
-        protocol == TCP && !addresses::is_own_address(world, flow.client) && !calls().texts().is_empty()
+        let calls = || world.policy.book().request_rules(&flow, &Certificate::Unknown);
+        protocol == TCP && !addresses::is_own_address(world, flow.client) && !calls().describe().is_empty()
     };
     let reached = |key: &AttachmentKey| {
         let pod = &world.workloads.endpoint(key)?.endpoint;

@@ -13,9 +13,9 @@ use tartan_objects::call::HttpRequest;
 use tartan_objects::meta::Annotations;
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObject;
-use tartan_policy::call::{Call, Certificate, HttpCall};
 use tartan_policy::explain::{self as walked, Flow};
 use tartan_policy::form::{Action, Kind, PolicyId};
+use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 use thiserror::Error;
 
 use crate::bgp::gaps;
@@ -123,7 +123,7 @@ fn explain_call(
             return sent;
         }
     }
-    let called = Flow::asked(asked, seen, to);
+    let called = Flow::from_query(asked, seen, to);
     let asked = Explain { port: port.to.get(), ..asked.clone() };
     let told = explain_addresses(world, &asked, (seen, pod), Some(&called), ways);
     let reason = format!("{port} leads to port {} of {pod}: {}", port.to, told.reason);
@@ -141,7 +141,7 @@ fn explain_addresses(
     if let Some(reason) = ends::separation(world, from, to) {
         return separated((from, to), reason);
     }
-    let flow = Flow::asked(asked, from, to);
+    let flow = Flow::from_query(asked, from, to);
     let (mut walk, exemption) = match asked.http.as_ref().filter(|_| flow.protocol == TCP) {
         Some(http) => explain_request(world, &flow, http),
         None => explain_policies(world, world, &flow),
@@ -170,7 +170,7 @@ fn explain_addresses(
         Some(_) => Layer::Kernel,
         None => enforcing_layer(world, &flow, step),
     });
-    let layer = layer.or((!walk.calls.is_empty()).then_some(Layer::Proxy));
+    let layer = layer.or((!walk.allowed_requests.is_empty()).then_some(Layer::Proxy));
     let Way { path, is_encrypted, mtu, route, problem, hint } = way_between(world, from, to, ways);
     let decisive = walk.decisive.map(|step| report_step(world, &step));
     Explanation {
@@ -187,7 +187,7 @@ fn explain_addresses(
         problem,
         hint,
         reason,
-        calls: walk.calls,
+        calls: walk.allowed_requests,
         layer,
     }
 }
@@ -198,13 +198,17 @@ pub(crate) fn explain_policies(
     places: &impl Places,
     flow: &Flow,
 ) -> (walked::Explanation, Option<&'static str>) {
-    let mut all =
-        walked::Explanation { verdict: Verdict::Allow, decisive: None, steps: Vec::new(), calls: Vec::new() };
+    let mut all = walked::Explanation {
+        verdict: Verdict::Allow,
+        decisive: None,
+        steps: Vec::new(),
+        allowed_requests: Vec::new(),
+    };
     let (sides, exemption) = places.judged_sides(flow);
     for side in sides {
         let told = world.policy.book().explain_side(&places.flow_at(side, flow), side);
         all.steps.extend(told.steps);
-        all.calls.extend(told.calls);
+        all.allowed_requests.extend(told.allowed_requests);
         all.decisive = told.decisive.or(all.decisive);
         if told.verdict == Verdict::Deny {
             all.verdict = Verdict::Deny;
@@ -222,19 +226,21 @@ fn explain_request(
 ) -> (walked::Explanation, Option<&'static str>) {
     let (sides, exemption) = world.judged_sides(flow);
     let book = world.policy.book();
-    let call =
-        Call { http: Some(HttpCall::from(http)), by_istio: calls::has_istios_proxy(world, flow.server) };
+    let call = ProxyRequest {
+        http: Some(NormalizedRequest::from(http)),
+        by_istio: calls::has_istios_proxy(world, flow.server),
+    };
     let told = match sides.as_slice() {
         [_, _] if world.flow_at(Direction::Ingress, flow) == *flow => {
-            book.explain_call(flow, &Certificate::None, &call)
+            book.explain_request(flow, &Certificate::None, &call)
         }
         // What the client's node opens stays open.
         [Direction::Ingress] => {
-            let calls = book.calls(flow, &Certificate::None);
-            let (verdict, decisive) = calls.judge(&call);
+            let calls = book.request_rules(flow, &Certificate::None);
+            let (verdict, decisive) = calls.evaluate(&call);
             let steps: Vec<walked::Step> = decisive.cloned().into_iter().collect();
             let decisive = steps.first().cloned();
-            walked::Explanation { verdict, decisive, steps, calls: Vec::new() }
+            walked::Explanation { verdict, decisive, steps, allowed_requests: Vec::new() }
         }
         // Only the server's proxy judges requests, and nodes have none.
         _ => return explain_policies(world, world, flow),
@@ -244,15 +250,16 @@ fn explain_request(
 
 /// Who enforces what a step decides. Where the kernel does, it is the same for all calls.
 fn enforcing_layer(world: &World, flow: &Flow, decisive: &walked::Step) -> Layer {
-    let calls = || world.policy.book().calls(flow, &Certificate::None).texts();
+    let calls = || world.policy.book().request_rules(flow, &Certificate::None).describe();
     let is_by_call = decisive.direction == Direction::Ingress && !calls().is_empty();
     if is_by_call { Layer::Proxy } else { Layer::Kernel }
 }
 
 /// Why rules about requests let nothing in, if there are some that could have.
 fn missing_proxy(world: &World, flow: &Flow, walk: &walked::Explanation) -> Option<&'static str> {
-    let is_asking =
-        |step: &walked::Step| step.asks_call && step.action.is_none() && step.direction == Direction::Ingress;
+    let is_asking = |step: &walked::Step| {
+        step.needs_proxy && step.action.is_none() && step.direction == Direction::Ingress
+    };
     let is_denied = walk.verdict == Verdict::Deny && walk.steps.iter().any(is_asking);
     let pods = addresses::pods_at(world, flow.server);
     if !is_denied || pods.is_empty() {
@@ -276,7 +283,7 @@ fn missing_account(world: &World, flow: &Flow, walk: &walked::Explanation) -> Op
     };
     let asks = |step: &walked::Step| {
         let is_idle = step.action.is_none() && step.direction == Direction::Ingress;
-        is_idle && world.policy.book().asks_accounts(&step.policy)
+        is_idle && world.policy.book().matches_service_accounts(&step.policy)
     };
     let is_missing = walk.verdict == Verdict::Deny
         && walk.steps.iter().any(asks)
@@ -298,7 +305,7 @@ fn report_step(world: &World, step: &walked::Step) -> Step {
         }
         .into(),
         rule: rule_name(world, &step.policy, step.rule),
-        asks_http: step.asks_call,
+        asks_http: step.needs_proxy,
     }
 }
 
@@ -451,7 +458,7 @@ fn reason(exemption: Option<&'static str>, walk: &walked::Explanation) -> String
         Direction::Ingress => "what the server may receive",
     };
     let policy = &step.policy;
-    if step.is_unanswered {
+    if step.replies_denied {
         return format!("{policy} has doNotTrack and allows it, but no rule allows the answers: write one");
     }
     match (step.rule, walk.verdict) {

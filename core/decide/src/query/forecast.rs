@@ -7,7 +7,7 @@ use tartan_api::verb::{End, EndingConnection, GraphEdge, LintRow, VerdictChange}
 use tartan_dataplane::Connection;
 use tartan_model::{Cidr, Direction, Family, ProtocolNumber, Verdict};
 use tartan_policy::analysis::{
-    Party, differences_beside_open_ports, edges, groups_left_out, lint, unmatched, words,
+    Party, differences_with_open_ports, edges, groups_left_out, lint, name_sample_addresses, unmatched,
 };
 use tartan_policy::explain::{Flow, Step};
 use tartan_policy::form::PolicyId;
@@ -39,8 +39,8 @@ impl Forecast {
         let is_alike = places::place_map(before) == places::place_map(after);
         let (found, words) = survey::survey(before, |was| {
             survey::survey(after, |will_be| {
-                let found = differences_beside_open_ports(was, will_be, [&is_open, &will_be_open], is_alike);
-                (found, words(&[was, will_be]))
+                let found = differences_with_open_ports(was, will_be, [&is_open, &will_be_open], is_alike);
+                (found, name_sample_addresses(&[was, will_be]))
             })
         });
         let called = |policy: &PolicyId, rule| explain::rule_name(after, policy, rule);
@@ -114,7 +114,7 @@ pub fn skipped_groups(world: &World) -> u64 {
 
 /// Returns who may talk to whom.
 pub fn allowed_connections(world: &World) -> Vec<GraphEdge> {
-    let (edges, words) = survey::survey(world, |survey| (edges(survey), words(&[survey])));
+    let (edges, words) = survey::survey(world, |survey| (edges(survey), name_sample_addresses(&[survey])));
     edges.iter().map(|edge| edge.row(&words)).collect()
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_dataplane::policy::{Direction, Open, Stage};
+use tartan_dataplane::policy::{Direction, FailsafeRule, Stage};
 use tartan_model::{Family, NodeId};
 use tartan_objects::network::Network;
-use tartan_policy::analysis::AskedEnds;
+use tartan_policy::analysis::EvaluatedEnds;
 use tartan_policy::explain::Flow;
 use tartan_policy::form::Policy;
 
@@ -54,13 +54,13 @@ pub(crate) trait Places {
     }
 
     /// Whose policies are asked about connections between two addresses, but for ports that are always open.
-    fn asked_ends(&self, client: IpAddr, server: IpAddr) -> AskedEnds {
+    fn asked_ends(&self, client: IpAddr, server: IpAddr) -> EvaluatedEnds {
         if self.exemption(client, server).is_some() {
-            AskedEnds::Neither
+            EvaluatedEnds::Neither
         } else if self.is_on(client, server).is_some() {
-            AskedEnds::Client
+            EvaluatedEnds::Client
         } else {
-            AskedEnds::Both(self.seen(client, server))
+            EvaluatedEnds::Both(self.seen(client, server))
         }
     }
 
@@ -112,7 +112,7 @@ pub(crate) trait Places {
 pub(crate) struct PlaceMap {
     pods: BTreeMap<IpAddr, (NodeId, bool)>,
     nodes: BTreeMap<IpAddr, NodeId>,
-    open: BTreeMap<NodeId, Vec<Open>>,
+    open: BTreeMap<NodeId, Vec<FailsafeRule>>,
     /// What nodes send with on the underlay.
     outer: BTreeMap<(NodeId, Family), IpAddr>,
     egress: EgressRules,
@@ -146,7 +146,7 @@ impl Places for World {
     fn pod_at(&self, address: IpAddr) -> Option<(NodeId, bool)> {
         let node = addresses::node_of(self, address)?;
         let network = addresses::network_over(self, address);
-        Some((node, network.is_some_and(Network::judges_egress_to_node)))
+        Some((node, network.is_some_and(Network::has_policy_to_node)))
     }
 
     fn node_with(&self, address: IpAddr) -> Option<NodeId> {
@@ -165,7 +165,7 @@ impl Places for World {
 
     fn judges_passing(&self) -> bool {
         let is_asked = |policy: &Policy| policy.stages.iter().any(|stage| *stage != Stage::Local);
-        !self.policy.hosts().all().is_empty() && self.policy.book().written().any(is_asked)
+        !self.policy.hosts().all().is_empty() && self.policy.book().enforced_policies().any(is_asked)
     }
 
     fn masqueraded(&self, node: NodeId, client: IpAddr, server: IpAddr) -> Option<IpAddr> {
@@ -185,7 +185,7 @@ pub(crate) fn place_map(world: &World) -> PlaceMap {
         .remote_endpoints(&world.networks, &world.ipam)
         .map(|remote| (remote.node, remote.network, remote.addresses));
     let pods = own.chain(others).flat_map(|(node, network, addresses)| {
-        let is_judged = world.networks.get(network).is_some_and(Network::judges_egress_to_node);
+        let is_judged = world.networks.get(network).is_some_and(Network::has_policy_to_node);
         addresses.into_iter().map(move |address| (address, (node, is_judged)))
     });
     let mut nodes = addresses::addresses_by_link(world);

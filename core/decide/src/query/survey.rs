@@ -18,7 +18,7 @@ use crate::{World, addresses};
 pub(crate) fn survey<R>(world: &World, with: impl FnOnce(&Survey<'_, EndpointId>) -> R) -> R {
     let (parties, places) = (all_parties(world), places::place_map(world));
     let asked = |client: IpAddr, server: IpAddr| places.asked_ends(client, server);
-    with(&Survey { book: world.policy.book(), parties: &parties, asked: &asked })
+    with(&Survey { book: world.policy.book(), parties: &parties, evaluated_ends: &asked })
 }
 
 /// Whether there are staged policies.
@@ -58,7 +58,7 @@ fn all_parties(world: &World) -> Vec<Party> {
     }
     let mut known: BTreeSet<IpAddr> =
         parties.values().flat_map(|party| party.addresses.iter().copied()).collect();
-    let others = world.policy.hosts().addresses().chain(world.policy.book().samples());
+    let others = world.policy.hosts().addresses().chain(world.policy.book().sample_addresses());
     let others = others.filter(|address| known.insert(*address));
     let links = addresses::addresses_by_link(world);
     let others = others.map(|address| {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tartan_api::explain::{Explain, Explanation, Layer, Party, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{
-    Attach, Call, HttpCall, Lasts, ProxyAnswer, ProxyQuestion, RefusedCall, Scope, Touched, Update, Ways,
-    World, query,
+    Attach, CacheInvalidation, Lasts, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
+    RefusedCall, Scope, Update, Ways, World, query,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, ProtocolNumber, Uplink,
@@ -158,8 +158,8 @@ fn spiffe(account: &str) -> String {
 fn judged(world: &World, asked: &ProxyQuestion, request: &str) -> String {
     match query::answer_proxy(world, asked) {
         ProxyAnswer::Calls { calls, by_istio, .. } => {
-            let http = HttpCall::from(&request.parse::<HttpRequest>().unwrap());
-            format!("{:?}", calls.judge(&Call { http: Some(http), by_istio }).0)
+            let http = NormalizedRequest::from(&request.parse::<HttpRequest>().unwrap());
+            format!("{:?}", calls.evaluate(&ProxyRequest { http: Some(http), by_istio }).0)
         }
         ProxyAnswer::OtherAccount { account } => format!("account {account}"),
         other => format!("{other:?}"),
@@ -291,12 +291,12 @@ fn answers_end_with_what_they_depend_on() {
     let _ = world.take_touched();
     assert!(world.take_touched().is_empty());
     learn(&mut world, pod("jobs", "late", "10.244.1.20", &[]));
-    let Touched::Addresses(addresses) = world.take_touched() else { panic!("one pod was added") };
+    let CacheInvalidation::Addresses(addresses) = world.take_touched() else { panic!("one pod was added") };
     assert_eq!(addresses, BTreeSet::from(["10.244.1.20".parse::<IpAddr>().unwrap()]));
     let other = policy(&GET_API.replace("GET", "POST"));
     for fact in [other, network("policy: true")] {
         learn(&mut world, [fact]);
-        assert_eq!(world.take_touched(), Touched::All);
+        assert_eq!(world.take_touched(), CacheInvalidation::All);
     }
 }
 
@@ -389,7 +389,7 @@ fn refused_requests_are_told_with_their_rule() {
     let answer = query::answer_proxy(&world, &question("web", FRONTEND, WEB));
     let ProxyAnswer::Calls { calls, by_istio, .. } = answer else { panic!("it has rules") };
     let http: HttpRequest = "POST example.com/api".parse().unwrap();
-    let (_, step) = calls.judge(&Call { http: Some(HttpCall::from(&http)), by_istio });
+    let (_, step) = calls.evaluate(&ProxyRequest { http: Some(NormalizedRequest::from(&http)), by_istio });
     let refused = RefusedCall {
         client: FRONTEND.parse().unwrap(),
         server: format!("{WEB}:80").parse().unwrap(),

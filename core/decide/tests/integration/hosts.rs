@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::Row;
-use tartan_dataplane::policy::{Direction, Open, PolicyRow, Stage};
+use tartan_dataplane::policy::{Direction, FailsafeRule, PolicyRow, Stage};
 use tartan_decide::{Choice, Scope, Update, Ways, World, lower, query};
 use tartan_model::{Family, IfName, NetworkName, NodeId, ProtocolNumber};
 use tartan_objects::object::{Object, parse};
@@ -52,15 +52,15 @@ fn rows(world: &World) -> Vec<PolicyRow> {
 /// The links that are judged at a stage, by the host endpoint whose policies do.
 fn judged(world: &World, stage: Stage) -> BTreeSet<(Option<IfName>, String)> {
     let of_stage = rows(world).into_iter().filter_map(|row| match row {
-        PolicyRow::HostJudged(row) if row.stage == stage => Some((row.interface, row.about)),
+        PolicyRow::HostBinding(row) if row.stage == stage => Some((row.interface, row.about)),
         _ => None,
     });
     of_stage.collect()
 }
 
 fn opens(world: &World) -> Vec<String> {
-    let open = |row| if let PolicyRow::Open(open) = row { Some(open) } else { None };
-    rows(world).into_iter().filter_map(open).map(|open: Open| open.to_string()).collect()
+    let open = |row| if let PolicyRow::Failsafe(open) = row { Some(open) } else { None };
+    rows(world).into_iter().filter_map(open).map(|open: FailsafeRule| open.to_string()).collect()
 }
 
 fn codes(world: &World) -> Vec<&'static str> {
@@ -90,7 +90,7 @@ fn each_link_has_the_first_endpoint_that_is_about_it() {
     // All that rows lead to is there.
     let rows = rows(&world);
     let leads_to = rows.iter().filter_map(|row| match row {
-        PolicyRow::HostJudged(row) => Some(row.identities().collect::<Vec<_>>()),
+        PolicyRow::HostBinding(row) => Some(row.identities().collect::<Vec<_>>()),
         _ => None,
     });
     let identity = |row: &PolicyRow| if let PolicyRow::Identity(row) = row { Some(row.id) } else { None };

@@ -11,17 +11,17 @@ use crate::engine::Key;
 use crate::form::Policy;
 
 /// Maps a sample address, as text, to the range that it represents.
-pub type Words = BTreeMap<String, String>;
+pub type AddressNames = BTreeMap<String, String>;
 
 /// Display name for addresses outside all ranges that the policies mention.
 const OUTSIDE: &str = "outside";
 
 /// Returns a display name for each party that is a bare address without an endpoint. The name is the smallest enclosing
 /// range that a rule or network set mentions, or `outside`.
-pub fn words<K: Key>(surveys: &[&Survey<'_, K>]) -> Words {
+pub fn name_sample_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> AddressNames {
     let engines = || surveys.iter().map(|survey| survey.book.engine());
-    let rules = engines().flat_map(|engine| engine.written()).flat_map(Policy::all_rules);
-    let remotes = rules.flat_map(|rule| rule.own.iter().chain(rule.remotes.iter().flatten()));
+    let rules = engines().flat_map(|engine| engine.enforced_policies()).flat_map(Policy::all_rules);
+    let remotes = rules.flat_map(|rule| rule.own.iter().chain(rule.peers.iter().flatten()));
     let nets = remotes.flat_map(|remote| remote.nets.iter().flatten().chain(&remote.not_nets)).copied();
     // Skip the sets that hold Service backends, because those addresses belong to pods.
     let sets = engines().flat_map(|engine| engine.sets()).filter(|set| set.backends.is_none());
@@ -39,6 +39,7 @@ pub fn words<K: Key>(surveys: &[&Survey<'_, K>]) -> Words {
     };
     let parties = surveys.iter().flat_map(|survey| survey.parties);
     let addresses = parties.filter_map(|party| party.name.parse::<IpAddr>().ok());
-    let samples = addresses.filter(|address| engines().all(|engine| engine.at(*address).next().is_none()));
+    let samples =
+        addresses.filter(|address| engines().all(|engine| engine.endpoints_at(*address).next().is_none()));
     samples.map(|address| (address.to_string(), display_name(address))).collect()
 }

@@ -11,7 +11,7 @@ use super::interner::Interner;
 use super::pairs::{Pairs, Row, merge_families};
 use super::sides::{Outcome, ResultPool, SideResults, Sides};
 use super::spans::{add_range, overlay};
-use super::{AskedEnds, Change, DecidingRule, Differences, OpenPorts, Survey};
+use super::{Change, DecidingRule, Differences, EvaluatedEnds, OpenPorts, Survey};
 use crate::engine::Key;
 
 /// Port ranges of one protocol where the verdict or the allowed HTTP requests change. `C` represents the allowed
@@ -28,7 +28,7 @@ struct Changed<C, D> {
 /// Compares the verdicts of two policy sets for all connections between parties that exist in both.
 pub fn differences<K: Key>(before: &Survey<'_, K>, after: &Survey<'_, K>) -> Differences {
     let none: OpenPorts<'_> = &|_, _, _| Vec::new();
-    differences_beside_open_ports(before, after, [none, none], false)
+    differences_with_open_ports(before, after, [none, none], false)
 }
 
 /// Compares two policy sets, taking into account the node ports that stay open regardless of policy. `open` gives those
@@ -36,7 +36,7 @@ pub fn differences<K: Key>(before: &Survey<'_, K>, after: &Survey<'_, K>) -> Dif
 ///
 /// Set `same_ends` if both surveys evaluate every connection at the same ends. Most pairs of groups can then be
 /// skipped.
-pub fn differences_beside_open_ports<K: Key>(
+pub fn differences_with_open_ports<K: Key>(
     before: &Survey<'_, K>,
     after: &Survey<'_, K>,
     open: [OpenPorts<'_>; 2],
@@ -52,7 +52,17 @@ pub fn differences_beside_open_ports<K: Key>(
     let change = |Row { to, from, result }| {
         let Changed { protocol, ports, before, after, by } = result;
         let ((before, calls_before), (after, calls_after)) = (before, after);
-        Change { from, to, protocol, ports, before, after, calls_before, calls_after, by }
+        Change {
+            from,
+            to,
+            protocol,
+            ports,
+            before,
+            after,
+            requests_before: calls_before,
+            requests_after: calls_after,
+            decided_by: by,
+        }
     };
     Differences { changes: merge_families(of_families).into_iter().map(change).collect(), left_out }
 }
@@ -85,13 +95,13 @@ fn rows_for_family<K: Key>(
         // ends shows a change. If the ends may differ after the change, all choices must also give the same result.
         let ends = possible_ends(&groups, client, server, &masquerading_nodes);
         let mut is_unchanged = |was, will_be| changed(was, will_be).is_empty();
-        let itself = AskedEnds::Both(client);
+        let itself = EvaluatedEnds::Both(client);
         let is_same = ends.iter().all(|one| is_unchanged(*one, *one))
             && (same_ends || ends.iter().all(|one| is_unchanged(itself, *one) && is_unchanged(*one, itself)));
         if is_same {
             continue;
         }
-        let evaluate = |ends: &[AskedEnds<usize>]| match ends {
+        let evaluate = |ends: &[EvaluatedEnds<usize>]| match ends {
             [was, will_be] => changed(*was, *will_be),
             _ => Vec::new(),
         };
@@ -115,7 +125,7 @@ fn masquerading_nodes(groups: &Groups<'_>, both: [&Sides; 2]) -> HashMap<usize, 
     let of_server = |server: usize| -> (usize, Vec<usize>) {
         let mut seen = BTreeSet::new();
         let mut is_new = |node: usize| {
-            seen.insert(both.map(|sides| sides.between(node, server, AskedEnds::Both(node))[1]))
+            seen.insert(both.map(|sides| sides.between(node, server, EvaluatedEnds::Both(node))[1]))
         };
         (server, groups.nodes().filter(|node| is_new(*node)).collect())
     };
@@ -128,14 +138,14 @@ fn possible_ends(
     client: usize,
     server: usize,
     masquerading_nodes: &HashMap<usize, Vec<usize>>,
-) -> Vec<AskedEnds<usize>> {
-    let mut all = vec![AskedEnds::Both(client)];
+) -> Vec<EvaluatedEnds<usize>> {
+    let mut all = vec![EvaluatedEnds::Both(client)];
     let is_node = |group| groups.get(group).is_some_and(|group| group.kind == Kind::Node);
     if is_node(client) {
-        all.push(AskedEnds::Neither);
+        all.push(EvaluatedEnds::Neither);
     } else if is_node(server) {
-        all.extend([AskedEnds::Neither, AskedEnds::Client]);
-        all.extend(masquerading_nodes.get(&server).into_iter().flatten().copied().map(AskedEnds::Both));
+        all.extend([EvaluatedEnds::Neither, EvaluatedEnds::Client]);
+        all.extend(masquerading_nodes.get(&server).into_iter().flatten().copied().map(EvaluatedEnds::Both));
     }
     all
 }

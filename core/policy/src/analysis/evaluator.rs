@@ -11,11 +11,11 @@ use super::Survey;
 use super::groups::{Groups, Kind};
 use super::spans::first_port;
 use crate::engine::{Engine, Key};
-use crate::explain::{Explanation, Flow, USUAL_CLIENT_PORT};
-use crate::form::{NamedPort, Policy, PortSet, Ports, Remote, Rule};
+use crate::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
+use crate::form::{NamedPort, PeerMatch, Policy, PortSet, Ports, Rule};
 use crate::occupant::Occupant;
 use crate::ports::{ICMP, WITH_PORTS};
-use crate::walk::of_answers;
+use crate::rule_matcher::reply_direction;
 
 /// Evaluates a survey's rules for pairs of groups.
 pub(super) struct GroupEvaluator<'a, K> {
@@ -28,7 +28,7 @@ pub(super) struct GroupEvaluator<'a, K> {
     /// For each group, the pods and network sets at its primary address and at its source address towards pods.
     occupants: Vec<[Vec<Occupant<'a>>; 2]>,
     /// Caches how each group matches a rule's peer condition, at both of the group's addresses.
-    peer_matches: HashMap<Remote, Vec<[GroupMatch; 2]>>,
+    peer_matches: HashMap<PeerMatch, Vec<[GroupMatch; 2]>>,
 }
 
 /// How a group matches one peer condition of a rule.
@@ -74,7 +74,8 @@ struct ClassKey {
 pub(super) fn protocols<K: Key>(surveys: &[&Survey<'_, K>], family: Family) -> BTreeSet<u8> {
     let [icmp, icmpv6] = ICMP;
     let (own, other) = if family == Family::Ipv4 { (icmp, icmpv6) } else { (icmpv6, icmp) };
-    let named = surveys.iter().flat_map(|survey| survey.book.traffic()).map(|(protocol, ..)| protocol);
+    let named =
+        surveys.iter().flat_map(|survey| survey.book.distinct_port_ranges()).map(|(protocol, ..)| protocol);
     named.filter(|protocol| *protocol != other).chain(WITH_PORTS).chain([own]).collect()
 }
 
@@ -97,13 +98,13 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
     /// to that group in this direction.
     pub(super) fn peer_classes(&mut self, own_group: usize, direction: Direction) -> Option<PeerClasses> {
         let rules = self.rules(own_group, direction)?;
-        let remotes: BTreeSet<&Remote> =
-            rules.iter().flat_map(|rule| rule.remotes.iter().flatten()).collect();
+        let remotes: BTreeSet<&PeerMatch> =
+            rules.iter().flat_map(|rule| rule.peers.iter().flatten()).collect();
         for remote in &remotes {
             if !self.peer_matches.contains_key(*remote) {
                 let matches = |occupants: &Vec<Occupant<'_>>| GroupMatch {
-                    is_match: occupants.iter().any(|one| one.is(remote)),
-                    has_named_ports: occupants.iter().any(|one| one.callers(remote).next().is_some()),
+                    is_match: occupants.iter().any(|one| one.matches(remote)),
+                    has_named_ports: occupants.iter().any(|one| one.named_ports(remote).next().is_some()),
                 };
                 let peer_matches = self.occupants.iter().map(|both| both.each_ref().map(matches)).collect();
                 self.peer_matches.insert((*remote).clone(), peer_matches);
@@ -111,7 +112,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         }
         let peer_matches: Vec<&Vec<[GroupMatch; 2]>> =
             remotes.iter().filter_map(|remote| self.peer_matches.get(*remote)).collect();
-        let (names, any_peer) = (port_names(&rules), Remote::default());
+        let (names, any_peer) = (port_names(&rules), PeerMatch::default());
         // A node connects to pods from a source address that may differ from its primary address.
         let to_pods = direction == Direction::Ingress && self.is_pod(own_group);
         let mut numbers: HashMap<ClassKey, usize> = HashMap::new();
@@ -123,7 +124,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
             }
             let occupants = if to_pods { towards_pods } else { primary };
             let port_lists: Vec<&[NamedPort]> =
-                occupants.iter().flat_map(|one| one.callers(&any_peer)).collect();
+                occupants.iter().flat_map(|one| one.named_ports(&any_peer)).collect();
             let ports = port_lists.iter().copied().flatten();
             let mut ports: Vec<NamedPort> =
                 ports.filter(|port| names.contains(port.name.as_str())).cloned().collect();
@@ -145,7 +146,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
             let next = representatives.len();
             let number = *numbers.entry(class).or_insert(next);
             if number == next {
-                let matches = |remote: &Remote| {
+                let matches = |remote: &PeerMatch| {
                     let both = self.peer_matches.get(remote).and_then(|groups| groups.get(other));
                     both.is_none_or(|both| {
                         both.iter().any(|found| found.is_match || found.has_named_ports && !names.is_empty())
@@ -153,8 +154,8 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
                 };
                 let may_match = |rule: &&Rule| {
                     let is_certain =
-                        occupants.len() == 1 && rule.certificate.is_none() && rule.call.is_none();
-                    !is_certain || rule.remotes.as_ref().is_none_or(|remotes| remotes.iter().any(matches))
+                        occupants.len() == 1 && rule.certificate.is_none() && rule.request.is_none();
+                    !is_certain || rule.peers.as_ref().is_none_or(|remotes| remotes.iter().any(matches))
                 };
                 let matching: Vec<&Rule> = rules.iter().filter(may_match).collect();
                 let (ports, client_ports) = (self.ports(&matching), self.client_ports(&matching));
@@ -187,8 +188,8 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
     }
 
     /// Returns true if any party matches this peer condition.
-    pub(super) fn any_party_matches(&self, remote: &Remote) -> bool {
-        self.occupants.iter().flatten().flatten().any(|occupant| occupant.is(remote))
+    pub(super) fn any_party_matches(&self, remote: &PeerMatch) -> bool {
+        self.occupants.iter().flatten().flatten().any(|occupant| occupant.matches(remote))
     }
 
     fn address_pair(&self, own_group: usize, direction: Direction, other: usize) -> Option<(IpAddr, IpAddr)> {
@@ -208,13 +209,13 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
         let mut add = |policy: &Policy, for_replies: bool| {
             let all: &mut Vec<Rule> = rules.get_or_insert_default();
             if for_replies {
-                let reply_rules = policy.rules(of_answers(direction)).unwrap_or_default();
-                all.extend(reply_rules.iter().map(Rule::of_answers));
+                let reply_rules = policy.rules(reply_direction(direction)).unwrap_or_default();
+                all.extend(reply_rules.iter().map(Rule::with_swapped_ports));
             } else {
                 all.extend(policy.rules(direction).unwrap_or_default().iter().cloned());
             }
         };
-        for (slot, endpoint) in addresses.iter().flat_map(|address| self.engine.at(*address)) {
+        for (slot, endpoint) in addresses.iter().flat_map(|address| self.engine.endpoints_at(*address)) {
             if !endpoint.is_host() {
                 self.engine.policies_of_pod(slot, direction).iter().for_each(|it| add(it, false));
                 continue;
@@ -225,7 +226,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
                 policies.into_iter().chain(&profiles).for_each(|policy| add(policy, false));
             }
             // Replies to untracked traffic are evaluated too, by the rules of the opposite direction.
-            let reply_rules = self.engine.policies_of(slot, of_answers(direction), Stage::Untracked);
+            let reply_rules = self.engine.policies_of(slot, reply_direction(direction), Stage::Untracked);
             reply_rules.into_iter().for_each(|policy| add(policy, true));
         }
         rules
@@ -253,7 +254,7 @@ impl<'a, K: Key> GroupEvaluator<'a, K> {
     fn client_ports(&self, rules: &[&Rule]) -> BTreeSet<u16> {
         let traffic = rules.iter().filter_map(|rule| rule.traffic.as_ref()).flatten();
         let edges = traffic.flat_map(|traffic| self.boundaries(&traffic.client, traffic.protocol));
-        edges.chain([USUAL_CLIENT_PORT]).collect()
+        edges.chain([DEFAULT_CLIENT_PORT]).collect()
     }
 
     /// Returns the boundaries of a port set: the first port of each range, and the port after its last.

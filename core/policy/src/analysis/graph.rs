@@ -9,7 +9,7 @@ use super::interner::Interner;
 use super::pairs::{Pairs, Row, merge_families};
 use super::sides::{ResultPool, SideResults, Sides};
 use super::spans::add_range;
-use super::{AskedEnds, Edge, Survey};
+use super::{Edge, EvaluatedEnds, Survey};
 use crate::engine::Key;
 
 /// If more client groups than this have the same access to a server, they are merged into one edge.
@@ -24,7 +24,13 @@ type Allowed = (u8, Vec<(u16, u16)>, Vec<String>);
 /// on other nodes. This keeps pods with the same policies in one group. Ports that are always open are omitted.
 pub fn edges<K: Key>(of: &Survey<'_, K>) -> Vec<Edge> {
     let rows = merge_families(Family::ALL.map(|family| rows_for_family(of, family)));
-    let edge = |Row { to, from, result: (protocol, ports, calls) }| Edge { from, to, protocol, ports, calls };
+    let edge = |Row { to, from, result: (protocol, ports, calls) }| Edge {
+        from,
+        to,
+        protocol,
+        ports,
+        requests: calls,
+    };
     rows.into_iter().map(edge).collect()
 }
 
@@ -38,11 +44,11 @@ fn rows_for_family<K: Key>(survey: &Survey<'_, K>, family: Family) -> Vec<Row<Al
     let mut allowed: Interner<Allowed> = Interner::default();
     let mut pairs = Pairs::default();
     for (client, server) in groups.pairs() {
-        let evaluate = |ends: &[AskedEnds<usize>]| {
+        let evaluate = |ends: &[EvaluatedEnds<usize>]| {
             let ends = match ends {
-                [AskedEnds::Client] => AskedEnds::Client,
-                [AskedEnds::Both(seen_as)] => AskedEnds::Both(*seen_as),
-                _ => AskedEnds::Both(client),
+                [EvaluatedEnds::Client] => EvaluatedEnds::Client,
+                [EvaluatedEnds::Both(seen_as)] => EvaluatedEnds::Both(*seen_as),
+                _ => EvaluatedEnds::Both(client),
             };
             let results = sides.between(client, server, ends);
             let ports = || allowed_ports(&pool, results).into_iter().map(|it| allowed.intern(it)).collect();

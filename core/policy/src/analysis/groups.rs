@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use hashbrown::HashMap;
 use tartan_model::Family;
 
-use super::{AskedEnds, MOST_GROUPS, Party, Survey};
+use super::{EvaluatedEnds, MAX_GROUPS, Party, Survey};
 use crate::engine::Key;
-use crate::rulebook::Traits;
+use crate::rulebook::AddressSignature;
 
 /// The groups of all parties in one address family. If several policy sets (surveys) are compared, the members of a
 /// group are indistinguishable in every one of them.
@@ -16,7 +16,7 @@ pub(super) struct Groups<'a> {
     all: Vec<Group<'a>>,
     /// Maps a survey's index and a node's primary address to the index of the node's group.
     nodes: HashMap<(usize, IpAddr), usize>,
-    /// Number of groups dropped because they exceed [`MOST_GROUPS`].
+    /// Number of groups dropped because they exceed [`MAX_GROUPS`].
     pub(super) left_out: u64,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct SubgroupPair {
     pub(super) result: usize,
 }
 
-/// Returns the number of groups that an analysis skips because their address family has more than [`MOST_GROUPS`].
+/// Returns the number of groups that an analysis skips because their address family has more than [`MAX_GROUPS`].
 pub fn groups_left_out<K: Key>(of: &Survey<'_, K>) -> u64 {
     Family::ALL.into_iter().map(|family| Groups::of(&[of], family).left_out).sum()
 }
@@ -92,7 +92,7 @@ impl<'a> Groups<'a> {
             }
         }
         let mut groups = Groups { all: Vec::new(), nodes: HashMap::new(), left_out: 0 };
-        let mut numbers: HashMap<(Vec<Traits>, Option<&str>), usize> = HashMap::new();
+        let mut numbers: HashMap<(Vec<AddressSignature>, Option<&str>), usize> = HashMap::new();
         for ((kind, name), node) in named {
             let addresses = parties_by_name
                 .iter()
@@ -104,7 +104,10 @@ impl<'a> Groups<'a> {
             }
             let traits = surveys.iter().zip(&addresses).flat_map(|(survey, member)| {
                 let other = Some(member.source_to_pods).filter(|other| *other != member.primary);
-                [Some(member.primary), other].into_iter().flatten().map(move |it| survey.book.traits(it))
+                [Some(member.primary), other]
+                    .into_iter()
+                    .flatten()
+                    .map(move |it| survey.book.address_signature(it))
             });
             let key = (traits.collect(), Some(name).filter(|_| kind == Kind::Node));
             let next = numbers.len();
@@ -112,11 +115,11 @@ impl<'a> Groups<'a> {
             let member = Member { name, addresses };
             match groups.all.get_mut(number) {
                 Some(group) => group.members.push(member),
-                None if number < MOST_GROUPS => groups.all.push(Group { kind, node, members: vec![member] }),
+                None if number < MAX_GROUPS => groups.all.push(Group { kind, node, members: vec![member] }),
                 None => {}
             }
         }
-        groups.left_out = numbers.len().saturating_sub(MOST_GROUPS) as u64;
+        groups.left_out = numbers.len().saturating_sub(MAX_GROUPS) as u64;
         for (number, group) in groups.all.iter().enumerate().filter(|(_, group)| group.kind == Kind::Node) {
             let addresses = group.members.iter().flat_map(|node| node.addresses.iter().enumerate());
             groups.nodes.extend(addresses.map(|(survey, member)| ((survey, member.primary), number)));
@@ -159,7 +162,7 @@ impl<'a> Groups<'a> {
         client: usize,
         server: usize,
         surveys: &[&Survey<'_, K>],
-        mut evaluate: impl FnMut(&[AskedEnds<usize>]) -> Vec<usize>,
+        mut evaluate: impl FnMut(&[EvaluatedEnds<usize>]) -> Vec<usize>,
     ) -> Vec<SubgroupPair> {
         let Some((from, to)) = self.all.get(client).zip(self.all.get(server)) else { return Vec::new() };
         let whole = |group| Subgroup { group, members: None };
@@ -168,7 +171,7 @@ impl<'a> Groups<'a> {
             return Vec::new();
         }
         if client == server || (from.kind != Kind::Node && to.kind != Kind::Node) {
-            let results = evaluate(&vec![AskedEnds::Both(client); surveys.len()]).into_iter();
+            let results = evaluate(&vec![EvaluatedEnds::Both(client); surveys.len()]).into_iter();
             return results
                 .map(|result| SubgroupPair { from: whole(client), to: whole(server), result })
                 .collect();
@@ -203,18 +206,18 @@ impl<'a> Groups<'a> {
         (client, client_member): (usize, usize),
         (server, server_member): (usize, usize),
         (number, survey): (usize, &&Survey<'_, K>),
-    ) -> AskedEnds<usize> {
+    ) -> EvaluatedEnds<usize> {
         let pair = || {
             let (from, to) = (self.all.get(client)?, self.all.get(server)?);
             address_pair(from, from.members.get(client_member)?, to, to.members.get(server_member)?, number)
         };
-        let Some((from, to)) = pair() else { return AskedEnds::Both(client) };
-        match (survey.asked)(from, to) {
-            AskedEnds::Neither => AskedEnds::Neither,
-            AskedEnds::Client => AskedEnds::Client,
-            AskedEnds::Both(seen) if seen == from => AskedEnds::Both(client),
-            AskedEnds::Both(seen) => {
-                AskedEnds::Both(self.nodes.get(&(number, seen)).copied().unwrap_or(client))
+        let Some((from, to)) = pair() else { return EvaluatedEnds::Both(client) };
+        match (survey.evaluated_ends)(from, to) {
+            EvaluatedEnds::Neither => EvaluatedEnds::Neither,
+            EvaluatedEnds::Client => EvaluatedEnds::Client,
+            EvaluatedEnds::Both(seen) if seen == from => EvaluatedEnds::Both(client),
+            EvaluatedEnds::Both(seen) => {
+                EvaluatedEnds::Both(self.nodes.get(&(number, seen)).copied().unwrap_or(client))
             }
         }
     }
@@ -227,8 +230,8 @@ impl<'a> Groups<'a> {
         // server node, because its ingress policy is not evaluated for them.
         let mut seen =
             members.filter_map(|member| match self.member_ends((client, member), (server, 0), survey) {
-                AskedEnds::Both(seen_as) => Some(seen_as == client),
-                AskedEnds::Neither | AskedEnds::Client => None,
+                EvaluatedEnds::Both(seen_as) => Some(seen_as == client),
+                EvaluatedEnds::Neither | EvaluatedEnds::Client => None,
             });
         seen.next() == Some(true)
     }

@@ -8,11 +8,11 @@ use tartan_objects::istio::{HBONE, PROXY_LABEL, has_proxy};
 
 use super::evaluator::{GroupEvaluator, Representative, protocols};
 use super::groups::{Groups, Kind, groups_left_out};
-use super::{Finding, MOST_GROUPS, Survey};
+use super::{Finding, MAX_GROUPS, Survey};
 use crate::authorization::is_implied;
 use crate::engine::{Engine, Key};
-use crate::explain::{Flow, USUAL_CLIENT_PORT};
-use crate::form::{Action, Endpoint, Policy, PolicyId, Remote, Rule, TCP, Traffic};
+use crate::explain::{DEFAULT_CLIENT_PORT, Flow};
+use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Rule, TCP, Traffic};
 use crate::ports::ICMP;
 use crate::rulebook::count_request_rules;
 use crate::{Selector, waypoint};
@@ -30,7 +30,7 @@ struct Effects {
     /// Rules that decide or log at least one connection.
     deciding: BTreeSet<(PolicyId, Direction, usize)>,
     /// Rule selectors that match at least one party, ignoring the rule's other conditions.
-    matching_selectors: BTreeSet<Remote>,
+    matching_selectors: BTreeSet<PeerMatch>,
     /// The address families in which pods or host endpoints have addresses.
     families: BTreeSet<Family>,
     /// Findings for policies that admit clients to a pod in Istio's ambient mode, but block its HBONE tunnel port.
@@ -50,8 +50,9 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     for family in Family::ALL {
         effects.record_family(of, family);
     }
-    let mut findings: Vec<Finding> = of.book.written().flat_map(|policy| effects.findings(policy)).collect();
-    findings.extend(of.book.written().filter_map(|policy| missing_proxy(of.book.engine(), policy)));
+    let mut findings: Vec<Finding> =
+        of.book.enforced_policies().flat_map(|policy| effects.findings(policy)).collect();
+    findings.extend(of.book.enforced_policies().filter_map(|policy| missing_proxy(of.book.engine(), policy)));
     findings.extend(effects.is_partial.then(|| incomplete(of)).flatten());
     findings.extend(super::unmatched::multicast_denials(of));
     findings.extend(effects.blocked_tunnels);
@@ -63,7 +64,7 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
 
 /// Reports a policy whose rules match HTTP requests, but which selects pods without a proxy to enforce those rules.
 fn missing_proxy<K: Key>(engine: &Engine<K>, policy: &Policy) -> Option<Finding> {
-    let (rules, pods) = (count_request_rules(policy, |_| true), engine.unasked(policy));
+    let (rules, pods) = (count_request_rules(policy, |_| true), engine.pods_without_proxy(policy));
     if rules == 0 || pods.is_empty() {
         return None;
     }
@@ -103,12 +104,13 @@ impl Effects {
             let is_seen = |other| !is_node || groups.is_seen(other, own_group, (0, &survey));
             let addresses = [false, true].map(|to_pods| groups.get(own_group)?.address(0, to_pods));
             let addresses: BTreeSet<IpAddr> = addresses.into_iter().flatten().collect();
-            let mut pods = addresses.iter().flat_map(|address| engine.at(*address)).map(|(_, pod)| pod);
+            let mut pods =
+                addresses.iter().flat_map(|address| engine.endpoints_at(*address)).map(|(_, pod)| pod);
             let tunnel_pod = pods.find(|pod| receives_tunnels(engine, pod));
             let directly =
                 tunnel_pod.filter(|pod| engine.waypoint_of(pod).is_none()).map(Endpoint::full_name);
             for direction in Direction::ALL {
-                for (slot, _) in addresses.iter().flat_map(|address| engine.at(*address)) {
+                for (slot, _) in addresses.iter().flat_map(|address| engine.endpoints_at(*address)) {
                     self.families.insert(family);
                     let policies =
                         Stage::ALL.into_iter().flat_map(|at| engine.policies_of(slot, direction, at));
@@ -122,8 +124,8 @@ impl Effects {
                 }
             }
         }
-        let selectors: BTreeSet<Remote> =
-            survey.book.written().flat_map(Policy::all_rules).flat_map(selectors).collect();
+        let selectors: BTreeSet<PeerMatch> =
+            survey.book.enforced_policies().flat_map(Policy::all_rules).flat_map(selectors).collect();
         self.matching_selectors
             .extend(selectors.into_iter().filter(|selector| evaluator.any_party_matches(selector)));
     }
@@ -163,7 +165,7 @@ impl Effects {
                         blocked_by = explanation.decisive;
                     }
                     match explanation.steps.last() {
-                        Some(step) if step.is_unanswered => {
+                        Some(step) if step.replies_denied => {
                             self.replies_denied.insert(step.policy.clone());
                         }
                         Some(step) if step.action == Some(Action::Allow) => {
@@ -220,7 +222,7 @@ impl Effects {
             return Some(("AllowsEverything", message.into(), None));
         }
         // Whether an HTTP rule decides anything depends on the requests, which the lint does not know.
-        if self.is_partial || decides || expanded.iter().any(|rule| rule.call.is_some()) {
+        if self.is_partial || decides || expanded.iter().any(|rule| rule.request.is_some()) {
             return None;
         }
         // Users often write a rule for each IP family even in a single-stack cluster, so do not report the unused one.
@@ -268,9 +270,9 @@ pub(super) fn unmatched_rule(
 /// Reports that the analysis was cut short. The finding names the policy with the most rules, which is the likely
 /// cause.
 fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
-    let policy = of.book.written().max_by_key(|policy| policy.all_rules().count())?.id.clone();
+    let policy = of.book.enforced_policies().max_by_key(|policy| policy.all_rules().count())?.id.clone();
     let message = format!(
-        "no policy was checked for rules without effect: the policies distinguish more than {MOST_GROUPS} groups of pods \
+        "no policy was checked for rules without effect: the policies distinguish more than {MAX_GROUPS} groups of pods \
          and addresses, so {} groups were left out; lint fewer files at a time, or put addresses into a network set",
         groups_left_out(of)
     );
@@ -301,7 +303,7 @@ fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) 
     let of_waypoint =
         pods.filter(|pod| waypoint::gateway_of(&pod.labels, namespace).as_ref() == Some(&gateway));
     let blocked_by = of_waypoint.flat_map(|pod| &pod.addresses).filter(in_family).find_map(|client| {
-        let (port, client_port) = (HBONE, USUAL_CLIENT_PORT);
+        let (port, client_port) = (HBONE, DEFAULT_CLIENT_PORT);
         let flow = Flow { client: *client, server, protocol: TCP, port, client_port };
         let explanation = engine.explain_side(&flow, Direction::Ingress);
         explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)
@@ -315,12 +317,12 @@ fn waypoint_blocked<K: Key>(engine: &Engine<K>, pod: &Endpoint, family: Family) 
 }
 
 /// Returns each selector of a rule as a peer condition of its own, without the rule's other conditions.
-pub(super) fn selectors(rule: &Rule) -> Vec<Remote> {
-    let remotes = rule.own.iter().chain(rule.remotes.iter().flatten());
-    let alone = remotes.filter(|remote| remote.selector.is_some()).map(|remote| Remote {
+pub(super) fn selectors(rule: &Rule) -> Vec<PeerMatch> {
+    let remotes = rule.own.iter().chain(rule.peers.iter().flatten());
+    let alone = remotes.filter(|remote| remote.selector.is_some()).map(|remote| PeerMatch {
         selector: remote.selector.clone(),
         pods_only: remote.pods_only,
-        ..Remote::default()
+        ..PeerMatch::default()
     });
     alone.collect()
 }
@@ -331,9 +333,10 @@ fn only_family(rule: &Rule) -> Option<Family> {
         let mut all = ICMP.into_iter().zip(Family::ALL);
         all.find(|(icmp, _)| *icmp == traffic.protocol).map(|(_, family)| family)
     };
-    let by_nets = |remote: &Remote| common_family(remote.nets.as_ref()?.iter().map(|net| Some(net.family())));
+    let by_nets =
+        |remote: &PeerMatch| common_family(remote.nets.as_ref()?.iter().map(|net| Some(net.family())));
     let of_traffic = || common_family(rule.traffic.iter().flatten().map(by_protocol));
-    let of_remotes = || common_family(rule.remotes.iter().flatten().map(by_nets));
+    let of_remotes = || common_family(rule.peers.iter().flatten().map(by_nets));
     rule.family.or_else(of_traffic).or_else(of_remotes)
 }
 
@@ -360,17 +363,17 @@ mod tests {
 
     #[test]
     fn only_family_is_derived_from_ranges_and_icmp() {
-        let to = |nets: &[&str]| Remote {
+        let to = |nets: &[&str]| PeerMatch {
             nets: Some(nets.iter().filter_map(|net| net.parse().ok()).collect()),
-            ..Remote::default()
+            ..PeerMatch::default()
         };
-        let only = |remotes: Vec<Remote>| {
-            only_family(&Rule { remotes: Some(remotes), ..Rule::new(0, Action::Allow) })
+        let only = |remotes: Vec<PeerMatch>| {
+            only_family(&Rule { peers: Some(remotes), ..Rule::new(0, Action::Allow) })
         };
         let (ipv4, ipv6) = (to(&["10.0.0.0/8"]), to(&["2001:db8::/32", "fd00::/8"]));
         assert_eq!(only(vec![ipv6.clone()]), Some(Family::Ipv6));
         assert_eq!(only(vec![ipv4, ipv6.clone()]), None);
-        assert_eq!(only(vec![ipv6, Remote::default()]), None, "the default peer matches any address");
+        assert_eq!(only(vec![ipv6, PeerMatch::default()]), None, "the default peer matches any address");
         let ping = Traffic { protocol: 58, server: PortSet::default(), client: PortSet::default() };
         let ping = Rule { traffic: Some(vec![ping]), ..Rule::new(0, Action::Allow) };
         assert_eq!(only_family(&ping), Some(Family::Ipv6));

@@ -8,7 +8,7 @@ use tartan_api::verb::{GraphEdge, LintRow, PartyGroup, VerdictChange};
 use tartan_model::ProtocolNumber;
 
 use super::spans::first_port;
-use super::{Change, Edge, Finding, Words};
+use super::{AddressNames, Change, Edge, Finding};
 use crate::form::PolicyId;
 use crate::ports::{ICMP, WITH_PORTS};
 
@@ -20,7 +20,7 @@ pub type RuleNames<'a> = &'a dyn Fn(&PolicyId, Option<usize>) -> RuleName;
 
 impl Change {
     /// Converts the change to its API form.
-    pub fn row(&self, rule_name: RuleNames<'_>, words: &Words) -> VerdictChange {
+    pub fn row(&self, rule_name: RuleNames<'_>, words: &AddressNames) -> VerdictChange {
         VerdictChange {
             from: group(&self.from, words),
             to: group(&self.to, words),
@@ -28,9 +28,9 @@ impl Change {
             ports: format_ports(self.protocol, &self.ports),
             before: self.before,
             after: self.after,
-            calls_before: self.calls_before.clone(),
-            calls_after: self.calls_after.clone(),
-            rule: self.by.as_ref().map(|by| rule_name(&by.policy, by.rule)),
+            calls_before: self.requests_before.clone(),
+            calls_after: self.requests_after.clone(),
+            rule: self.decided_by.as_ref().map(|by| rule_name(&by.policy, by.rule)),
         }
     }
 }
@@ -45,20 +45,20 @@ impl Finding {
 
 impl Edge {
     /// Converts the edge to its API form.
-    pub fn row(&self, words: &Words) -> GraphEdge {
+    pub fn row(&self, words: &AddressNames) -> GraphEdge {
         GraphEdge {
             from: group(&self.from, words),
             to: group(&self.to, words),
             protocol: ProtocolNumber(self.protocol).word(),
             ports: format_ports(self.protocol, &self.ports),
-            calls: self.calls.clone(),
+            calls: self.requests.clone(),
         }
     }
 }
 
 /// Builds the API form of a group. Pods and nodes are listed first, because users recognize them more easily than
 /// addresses.
-fn group(names: &[String], words: &Words) -> PartyGroup {
+fn group(names: &[String], words: &AddressNames) -> PartyGroup {
     let (addresses, named): (Vec<&String>, Vec<&String>) =
         names.iter().partition(|name| name.parse::<IpAddr>().is_ok());
     // Several sample addresses may represent the same range, so remove duplicates.
@@ -110,7 +110,7 @@ mod tests {
     fn long_name_lists_are_truncated_but_counted() {
         let pods = (0..100).map(|number| format!("shop/web-{number}"));
         let names: Vec<String> = ["10.0.0.1".to_owned()].into_iter().chain(pods).collect();
-        let group = group(&names, &Words::new());
+        let group = group(&names, &AddressNames::new());
         assert_eq!((group.names.len(), group.count), (20, 101));
         assert_eq!(group.names.first().map(String::as_str), Some("shop/web-0"));
     }

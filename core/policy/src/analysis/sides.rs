@@ -8,9 +8,9 @@ use super::evaluator::{GroupEvaluator, Representative};
 use super::groups::Groups;
 use super::interner::Interner;
 use super::spans::{Span, first_port, marked, overlay, push};
-use super::{AskedEnds, DecidingRule, Survey};
+use super::{DecidingRule, EvaluatedEnds, Survey};
 use crate::engine::Key;
-use crate::explain::USUAL_CLIENT_PORT;
+use crate::explain::DEFAULT_CLIENT_PORT;
 use crate::form::Action;
 
 /// The verdict for a connection, with the rule that decided it.
@@ -78,7 +78,7 @@ impl Sides {
             let evaluate_class = |Representative { group: other, ports, .. }: &Representative| {
                 let mut spans = Vec::new();
                 for &(protocol, first, last) in ports {
-                    let traffic = (protocol, first, USUAL_CLIENT_PORT);
+                    let traffic = (protocol, first, DEFAULT_CLIENT_PORT);
                     let value = evaluator.evaluate((own_group, direction), *other, traffic).map_or(
                         default_allow,
                         |explanation| {
@@ -93,7 +93,7 @@ impl Sides {
                             Outcome {
                                 verdict: explanation.verdict,
                                 by,
-                                calls: pool.calls.intern(explanation.calls),
+                                calls: pool.calls.intern(explanation.allowed_requests),
                             }
                         },
                     );
@@ -114,15 +114,15 @@ impl Sides {
     }
 
     /// Returns the results for connections from one group to another. An end that is not evaluated allows everything.
-    pub(super) fn between(&self, client: usize, server: usize, ends: AskedEnds<usize>) -> SideResults {
+    pub(super) fn between(&self, client: usize, server: usize, ends: EvaluatedEnds<usize>) -> SideResults {
         let lookup = |rows: &[Vec<usize>], own_group: usize, other: usize| {
             rows.get(own_group).and_then(|row| row.get(other)).copied().unwrap_or(self.unrestricted)
         };
         let egress = || lookup(&self.egress, client, server);
         match ends {
-            AskedEnds::Neither => [self.unrestricted; 2],
-            AskedEnds::Client => [egress(), self.unrestricted],
-            AskedEnds::Both(seen_as) => [egress(), lookup(&self.ingress, server, seen_as)],
+            EvaluatedEnds::Neither => [self.unrestricted; 2],
+            EvaluatedEnds::Client => [egress(), self.unrestricted],
+            EvaluatedEnds::Both(seen_as) => [egress(), lookup(&self.ingress, server, seen_as)],
         }
     }
 }

@@ -10,7 +10,7 @@ use super::lint::{selectors, selects_no_endpoint, unmatched_rule};
 use super::{Finding, Survey};
 use crate::authorization::is_implied;
 use crate::engine::Key;
-use crate::form::{Action, Policy, PolicyId, Remote, Rule};
+use crate::form::{Action, PeerMatch, Policy, PolicyId, Rule};
 use crate::occupant::Occupant;
 
 /// Reports selectors that match nothing, in the policies for which `is_wanted` returns true. Reports nothing if there
@@ -18,7 +18,7 @@ use crate::occupant::Occupant;
 pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bool) -> Vec<Finding> {
     let engine = of.book.engine();
     let addresses: BTreeSet<IpAddr> = of.parties.iter().flat_map(|party| &party.addresses).copied().collect();
-    let endpoints = || addresses.iter().flat_map(|address| engine.at(*address));
+    let endpoints = || addresses.iter().flat_map(|address| engine.endpoints_at(*address));
     if endpoints().all(|(_, endpoint)| endpoint.is_host()) {
         return Vec::new();
     }
@@ -32,13 +32,13 @@ pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bo
     }
     let occupants: Vec<Occupant<'_>> =
         addresses.iter().flat_map(|address| engine.occupants(*address)).collect();
-    let mut matches: BTreeMap<Remote, bool> = BTreeMap::new();
-    let mut is_unmatched = |remote: &Remote| {
-        !*matches.entry(remote.clone()).or_insert_with(|| occupants.iter().any(|one| one.is(remote)))
+    let mut matches: BTreeMap<PeerMatch, bool> = BTreeMap::new();
+    let mut is_unmatched = |remote: &PeerMatch| {
+        !*matches.entry(remote.clone()).or_insert_with(|| occupants.iter().any(|one| one.matches(remote)))
     };
     let mut findings: BTreeSet<Finding> =
         multicast_denials(of).into_iter().filter(|it| is_wanted(&it.policy)).collect();
-    for policy in of.book.written().filter(|policy| is_wanted(&policy.id)) {
+    for policy in of.book.enforced_policies().filter(|policy| is_wanted(&policy.id)) {
         if !selecting.contains(&policy.id) {
             findings.insert(selects_no_endpoint(policy));
             continue;
@@ -63,13 +63,16 @@ pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bo
 pub(super) fn multicast_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
     let is_group = |net: &Cidr| net.first().is_multicast() || net.first() == Ipv4Addr::BROADCAST;
     let denies_group = |rule: &&Rule| {
-        let mut nets = rule.remotes.iter().flatten().flat_map(|remote| remote.nets.iter().flatten());
+        let mut nets = rule.peers.iter().flatten().flat_map(|remote| remote.nets.iter().flatten());
         rule.action == Action::Deny && nets.any(is_group)
     };
     let engine = of.book.engine();
     let selects_pod = |id: &PolicyId| {
-        let endpoints =
-            of.parties.iter().flat_map(|party| &party.addresses).flat_map(|address| engine.at(*address));
+        let endpoints = of
+            .parties
+            .iter()
+            .flat_map(|party| &party.addresses)
+            .flat_map(|address| engine.endpoints_at(*address));
         let pods = endpoints.filter(|(_, endpoint)| !endpoint.is_host());
         pods.flat_map(|(slot, _)| engine.policies_of(slot, Direction::Egress, Stage::Local))
             .any(|it| it.id == *id)
@@ -93,5 +96,5 @@ pub(super) fn multicast_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
             selector: None,
         })
     };
-    of.book.written().filter_map(finding).collect()
+    of.book.enforced_policies().filter_map(finding).collect()
 }

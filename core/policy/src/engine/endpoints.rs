@@ -39,12 +39,12 @@ impl<K: Key> Engine<K> {
             port_names_changed |= self.insert_endpoint(slot, key, endpoint);
             let entry = self.endpoints.get(slot);
             let labels = entry.map(|entry| labels(&self.namespaces, &self.accounts, &entry.endpoint));
-            self.index.look(slot, labels);
+            self.index.set_labels(slot, labels);
             touched.extend(self.affected_entries_at(slot));
             matches_own |= self.matches_own_conditions(slot);
             self.update_identities(BTreeSet::from([slot]), &mut changes);
         } else if let Some(slot) = slot {
-            self.index.look(slot, None);
+            self.index.set_labels(slot, None);
             self.dirty.remove(&slot);
             self.slots.remove(key);
             self.endpoints.release(slot);
@@ -75,7 +75,7 @@ impl<K: Key> Engine<K> {
         for slot in slots {
             let Some(entry) = self.endpoints.get(slot) else { continue };
             let labels = labels(&self.namespaces, &self.accounts, &entry.endpoint);
-            let changed = self.index.look(slot, Some(labels));
+            let changed = self.index.set_labels(slot, Some(labels));
             let peer_sets =
                 changed.iter().filter_map(|id| self.peer_sets_by_selector.get(*id)).flatten().copied();
             let peer_sets: BTreeSet<PeerSetId> =
@@ -146,7 +146,7 @@ impl<K: Key> Engine<K> {
         if self.local.contains(&slot) {
             let at = addresses.iter().flat_map(|address| self.sets.at(*address).matched_by);
             let by_set = at.filter_map(|id| self.peer_sets_by_set_selector.get(id)).flatten();
-            peer_sets.extend(by_set.filter(|id| self.tells_only_local(**id)));
+            peer_sets.extend(by_set.filter(|id| self.has_only_local_peers(**id)));
         }
         let peer_sets = peer_sets.into_iter().filter(|id| self.can_have_entry(*id, slot));
         peer_sets.flat_map(|id| addresses.iter().map(move |address| (id, *address))).collect()

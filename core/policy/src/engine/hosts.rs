@@ -10,10 +10,12 @@ use tartan_objects::object::PolicyObjectKind;
 use super::identities::describe_policies;
 use super::{Changes, Engine, HostIdentity, IdentityId, Key};
 use crate::Selector;
-use crate::form::{Action, Direction, End, Endpoint, Kind, Policy, PolicyId, Remote, Rule, Stage, Tier};
+use crate::form::{
+    Action, Direction, Endpoint, Kind, PeerMatch, Policy, PolicyId, Rule, Stage, Tier, TierDefault,
+};
 use crate::identity::{self, Applies, IdentityContext, IdentityDefinition, OwnMatch};
 use crate::index::Slot;
-use crate::ranges::{AddressRanges, Point, cut};
+use crate::ranges::{AddressRanges, Point, split_at_boundaries};
 
 /// Name of the built-in profile that allows all traffic. Calico assigns it to the host endpoints that it creates
 /// automatically.
@@ -53,7 +55,7 @@ impl<K: Key> Engine<K> {
 
     /// Sets which host endpoint's policies apply at each address, based on the interface that has the address. `None`
     /// means that no host endpoint applies.
-    pub(crate) fn set_judging_hosts(&mut self, enforcing_hosts: BTreeMap<IpAddr, Option<K>>) {
+    pub(crate) fn set_enforcing_hosts(&mut self, enforcing_hosts: BTreeMap<IpAddr, Option<K>>) {
         self.enforcing_hosts = enforcing_hosts;
     }
 
@@ -63,7 +65,7 @@ impl<K: Key> Engine<K> {
         if let Some(host) = self.enforcing_hosts.get(&address) {
             return self.with_slot(host.as_ref()?);
         }
-        let hosts = self.at(address).filter(|(_, endpoint)| endpoint.is_host());
+        let hosts = self.endpoints_at(address).filter(|(_, endpoint)| endpoint.is_host());
         hosts.min_by_key(|(_, host)| (host.addresses.len(), &host.name))
     }
 
@@ -105,12 +107,20 @@ impl<K: Key> Engine<K> {
                 None => profile_of(name, Action::Deny),
             };
             // The space in the name prevents a collision with user-defined tiers.
-            let tier = Tier { order: Order::LAST, name: format!("profile {name}"), end: End::Pass };
+            let tier = Tier {
+                order: Order::LAST,
+                name: format!("profile {name}"),
+                default_action: TierDefault::Pass,
+            };
             Policy { tier, ..rules }
         };
         let (name, kind) = (endpoint.name.clone(), Kind::Object(PolicyObjectKind::HostEndpoint));
         let last = Policy {
-            tier: Tier { order: Order::LAST, name: "host endpoint".into(), end: End::Deny },
+            tier: Tier {
+                order: Order::LAST,
+                name: "host endpoint".into(),
+                default_action: TierDefault::Deny,
+            },
             ..policy_of(PolicyId { name, namespace: None, kind }, Vec::new())
         };
         endpoint.profiles.iter().flatten().map(profile).chain([last]).collect()
@@ -121,11 +131,12 @@ impl<K: Key> Engine<K> {
         let (policies, fallback) = self.rules_of_host(slot, direction, stage)?;
         let policies: Vec<&Policy> = policies.into_iter().chain(&fallback).collect();
         let rules = policies.iter().filter_map(|policy| policy.rules(direction)).flatten();
-        let mut conditions: Vec<&Remote> = rules.filter_map(|rule| rule.own.as_ref()).collect();
+        let mut conditions: Vec<&PeerMatch> = rules.filter_map(|rule| rule.own.as_ref()).collect();
         conditions.sort_unstable();
         conditions.dedup();
         let identity = |satisfied: &BTreeSet<usize>| {
-            let holds = |own: &Remote| conditions.binary_search(&own).is_ok_and(|at| satisfied.contains(&at));
+            let holds =
+                |own: &PeerMatch| conditions.binary_search(&own).is_ok_and(|at| satisfied.contains(&at));
             let own_match = |rule: &Rule| {
                 let is_satisfied = rule.own.as_ref().is_none_or(holds);
                 let applies = if is_satisfied { Applies::Always } else { Applies::Never };
@@ -148,7 +159,7 @@ impl<K: Key> Engine<K> {
     /// omitted.
     fn ranges_by_conditions(
         &self,
-        conditions: &[&Remote],
+        conditions: &[&PeerMatch],
     ) -> BTreeMap<BTreeSet<usize>, Vec<(IpAddr, IpAddr)>> {
         let mut groups: BTreeMap<BTreeSet<usize>, Vec<(IpAddr, IpAddr)>> = BTreeMap::new();
         let all: Vec<AddressRanges> = conditions.iter().map(|own| self.addresses_of(own)).collect();
@@ -157,7 +168,7 @@ impl<K: Key> Engine<K> {
                 let ranges = ranges.iter().filter(move |(first, _)| Family::of(*first) == family);
                 ranges.map(move |(first, last)| (first, last, at))
             });
-            cut(ranges, Cidr::everything(family).last(), |first, last, satisfied| {
+            split_at_boundaries(ranges, Cidr::everything(family).last(), |first, last, satisfied| {
                 if !satisfied.is_empty() {
                     groups.entry(satisfied.clone()).or_default().push((first, last));
                 }
@@ -168,7 +179,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns all addresses that satisfy a condition, including pod addresses.
-    fn addresses_of(&self, remote: &Remote) -> AddressRanges {
+    fn addresses_of(&self, remote: &PeerMatch) -> AddressRanges {
         let matched = |selector: &Selector| {
             let slots = self.index.find(selector).into_iter().flat_map(|id| self.index.matched(id));
             let entries = slots.filter_map(|slot| self.endpoints.get(slot));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tartan_model::Family;
 
 use super::{
-    Changes, Engine, Identity, IdentityId, Key, Likeness, MeshRole, PeerSetId, PortClass,
+    Changes, Engine, Identity, IdentityCacheKey, IdentityId, Key, MeshRole, PeerSetId, PortClass,
     with_optimistic_tiers,
 };
 use crate::definition::PeerSetDefinition;
@@ -63,7 +63,7 @@ impl<K: Key> Engine<K> {
         direction: Direction,
         changes: &mut Changes<K>,
     ) -> Option<IdentityId> {
-        let cache_key = self.likeness(slot, direction)?;
+        let cache_key = self.identity_cache_key(slot, direction)?;
         match self.identity_cache.get(&cache_key) {
             Some(None) => return None,
             Some(Some(id)) if self.identities.contains_key(id) => {
@@ -72,7 +72,7 @@ impl<K: Key> Engine<K> {
             }
             _ => {}
         }
-        let Likeness { is_remote, is_proxied, .. } = cache_key;
+        let IdentityCacheKey { is_remote, is_proxied, .. } = cache_key;
         let ports = cache_key.ports.clone();
         let context =
             IdentityContext { direction, stage: Stage::Local, ports: &ports, is_remote, is_proxied };
@@ -86,7 +86,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns a pod's key in the identity cache, or `None` if no policy selects the pod.
-    pub(crate) fn likeness(&self, slot: Slot, direction: Direction) -> Option<Likeness> {
+    pub(crate) fn identity_cache_key(&self, slot: Slot, direction: Direction) -> Option<IdentityCacheKey> {
         let selectors = self.index.matched_by(slot).filter(|id| self.policies_by_selector.get(*id).is_some());
         let selectors: Vec<SelectorId> = selectors.collect();
         if selectors.is_empty() {
@@ -98,7 +98,7 @@ impl<K: Key> Engine<K> {
             Direction::Ingress => self.mesh_role(endpoint),
             Direction::Egress => MeshRole::default(),
         };
-        Some(Likeness {
+        Some(IdentityCacheKey {
             direction,
             is_remote: !endpoint.local,
             is_proxied: role.has_proxy,
@@ -167,7 +167,8 @@ impl<K: Key> Engine<K> {
         let IdentityContext { direction, stage, is_remote, .. } = context;
         let id = stable_id::assign(&(direction, stage, &definition, &about), |id| {
             let (existing, _) = self.identities.get(&id)?;
-            let is_same = (existing.direction, existing.stage, &existing.about) == (direction, stage, &about);
+            let is_same =
+                (existing.direction, existing.stage, &existing.description) == (direction, stage, &about);
             Some(is_same && self.matches_definition(existing, &definition))
         });
         if let Some((_, users)) = self.identities.get_mut(&id) {
@@ -183,7 +184,7 @@ impl<K: Key> Engine<K> {
         });
         let classes = classes.collect();
         let identity =
-            Identity { direction, stage, classes, otherwise, about, is_remote, too_much: exceeds_limit };
+            Identity { direction, stage, classes, otherwise, description: about, is_remote, exceeds_limit };
         self.identities.insert(id, (identity, 1));
         changes.identities.insert(id);
         id
@@ -195,7 +196,7 @@ impl<K: Key> Engine<K> {
             self.peer_sets.get(&id).is_some_and(|set| set.definition == *expected)
         };
         let classes = || identity.classes.iter().zip(&definition.classes);
-        identity.too_much == definition.exceeds_limit
+        identity.exceeds_limit == definition.exceeds_limit
             && identity.classes.len() == definition.classes.len()
             && is(identity.otherwise, &definition.otherwise)
             && classes().all(|(own, class)| {
@@ -231,7 +232,7 @@ fn applies(occupants: &[Occupant<'_>], rule: &Rule) -> Applies {
     let Some(own) = &rule.own else { return Applies::Always };
     let matches = |family: Family| {
         let mut of_family = occupants.iter().filter(|one| Family::of(one.address) == family);
-        of_family.next().map(|one| one.is(own))
+        of_family.next().map(|one| one.matches(own))
     };
     let [v4, v6] = Family::ALL.map(matches);
     match (v4.or(v6).unwrap_or_default(), v6.or(v4).unwrap_or_default()) {

@@ -40,7 +40,7 @@ impl<K: Key> Engine<K> {
         }
         // A peer set that is evaluated only for local pods has no address sets. Update its entry for each local pod
         // that is, or was, in a changed network set.
-        for id in affected.into_iter().filter(|id| self.tells_only_local(*id)) {
+        for id in affected.into_iter().filter(|id| self.has_only_local_peers(*id)) {
             self.mark_entries_changed(id, pods.intersection(&self.local).copied().collect(), changes);
         }
         if change.selectors.iter().any(|id| self.own_conditions.set_selectors.contains_key(id)) {
@@ -94,7 +94,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns true if the peer set is evaluated only for peers that are pods on this node.
-    pub fn tells_only_local(&self, id: PeerSetId) -> bool {
+    pub fn has_only_local_peers(&self, id: PeerSetId) -> bool {
         self.peer_sets.get(&id).is_some_and(|set| set.definition.local_peers_only)
     }
 

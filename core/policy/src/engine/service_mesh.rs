@@ -8,9 +8,9 @@ use tartan_model::{Name, ObjectName};
 use tartan_objects::istio::PROXY_LABEL;
 
 use super::{Engine, Key, labels};
-use crate::call::Certificate;
-use crate::form::{Action, Direction, End, Endpoint, Policy, Rule, Stage, Tier};
+use crate::form::{Action, Direction, Endpoint, Policy, Rule, Stage, Tier, TierDefault};
 use crate::index::Slot;
+use crate::request::Certificate;
 use crate::{Selector, waypoint};
 
 /// The pod or namespace label that selects Istio's data plane mode, and its value for ambient mode (Istio, "Add
@@ -32,7 +32,7 @@ pub(crate) struct MeshRole {
 
 impl MeshRole {
     /// Returns true if the pod's own proxy or a waypoint checks its incoming requests.
-    pub(crate) fn is_asked(&self) -> bool {
+    pub(crate) fn is_proxied(&self) -> bool {
         self.has_proxy || self.waypoint.is_some()
     }
 }
@@ -77,7 +77,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns true if the proxy that checks a pod's incoming requests is an Istio proxy.
-    pub(crate) fn is_asked_by_istio(&self, endpoint: &Endpoint) -> bool {
+    pub(crate) fn has_istio_proxy(&self, endpoint: &Endpoint) -> bool {
         let proxy = endpoint.labels.get(PROXY_LABEL).map(|value| value.as_str());
         proxy == Some("istio")
             || waypoint::is_waypoint_pod(&endpoint.labels)
@@ -96,13 +96,13 @@ impl<K: Key> Engine<K> {
         }
         let is_used = |tier: &&str| all.iter().any(|policy| policy.tier.name == *tier);
         let mut rules = all.iter().filter_map(|policy| policy.rules(direction)).flatten();
-        let (tiers, at): (Vec<&str>, usize) = if rules.any(|rule| rule.call.is_some()) {
+        let (tiers, at): (Vec<&str>, usize) = if rules.any(|rule| rule.request.is_some()) {
             (vec![Tier::WAYPOINT], 0)
         } else {
             // Insert between Istio's ALLOW and DENY policies. A user's ALLOW policy must stay first in its tier,
             // because explanations attribute the tier's default deny to the first policy.
             let allow = all.iter().take_while(|policy| policy.tier.name == Tier::ISTIO_ALLOW);
-            (Tier::OF_ISTIO.into_iter().filter(is_used).collect(), allow.count())
+            (Tier::ISTIO_TIERS.into_iter().filter(is_used).collect(), allow.count())
         };
         let endpoint = self.endpoints.get(slot).filter(|_| !tiers.is_empty()).map(|entry| &entry.endpoint);
         if let Some(gateway) = endpoint.and_then(|endpoint| self.mesh_role(endpoint).waypoint) {
@@ -120,23 +120,23 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns the pods that a policy selects and whose requests no proxy checks.
-    pub(crate) fn unasked(&self, policy: &Policy) -> Vec<&Endpoint> {
+    pub(crate) fn pods_without_proxy(&self, policy: &Policy) -> Vec<&Endpoint> {
         let mut pods = self.pods_of(policy);
-        pods.retain(|pod| !self.mesh_role(pod).is_asked());
+        pods.retain(|pod| !self.mesh_role(pod).is_proxied());
         pods
     }
 
     /// Returns the pods in a namespace that match a selector. The selector does not have to be in the index.
     pub(crate) fn pods_in(&self, namespace: &Name, selector: &Selector) -> Vec<(Slot, &Endpoint)> {
         let slots = self.by_namespace.get(namespace).into_iter().flatten();
-        let is_match = |slot: Slot| self.labels_of(slot).is_some_and(|labels| labels.fit(selector));
+        let is_match = |slot: Slot| self.labels_of(slot).is_some_and(|labels| labels.matches(selector));
         let matched = slots.filter(|slot| is_match(**slot));
         matched.filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint))).collect()
     }
 
     /// Returns whether the service account in a client's certificate matches a selector, or `None` if the certificate
     /// is unknown.
-    pub(crate) fn names(&self, certificate: &Certificate, selector: &Selector) -> Option<bool> {
+    pub(crate) fn certificate_matches(&self, certificate: &Certificate, selector: &Selector) -> Option<bool> {
         let account = match certificate {
             Certificate::Unknown => return None,
             Certificate::None => return Some(false),
@@ -154,7 +154,7 @@ impl<K: Key> Engine<K> {
             profiles: None,
             has_proxy: false,
         };
-        Some(labels(&self.namespaces, &self.accounts, &client).fit(selector))
+        Some(labels(&self.namespaces, &self.accounts, &client).matches(selector))
     }
 }
 
@@ -167,7 +167,7 @@ pub(crate) fn with_optimistic_tiers<'a>(
     policies: &[Cow<'a, Policy>],
     direction: Direction,
 ) -> Vec<Cow<'a, Policy>> {
-    let is_conditional_pass = |rule: &&Rule| rule.action == Action::Pass && rule.asks_call();
+    let is_conditional_pass = |rule: &&Rule| rule.action == Action::Pass && rule.needs_proxy();
     let mut all = Vec::new();
     for tier in policies.chunk_by(|one, next| one.tier == next.tier) {
         all.extend_from_slice(tier);
@@ -184,7 +184,7 @@ pub(crate) fn with_optimistic_tiers<'a>(
 fn without_denial(policy: &Policy, direction: Direction) -> Policy {
     let again = |rule: &Rule| match rule.action {
         Action::Log => None,
-        Action::Pass | Action::Deny if rule.asks_call() => None,
+        Action::Pass | Action::Deny if rule.needs_proxy() => None,
         Action::Deny => Some(Rule { action: Action::Pass, ..rule.clone() }),
         Action::Pass | Action::Allow => Some(rule.clone()),
     };
@@ -193,6 +193,10 @@ fn without_denial(policy: &Policy, direction: Direction) -> Policy {
         Direction::Ingress => (rules, None),
         Direction::Egress => (None, rules),
     };
-    let tier = Tier { name: format!("{} again", policy.tier.name), end: End::Pass, ..policy.tier.clone() };
+    let tier = Tier {
+        name: format!("{} again", policy.tier.name),
+        default_action: TierDefault::Pass,
+        ..policy.tier.clone()
+    };
     Policy { tier, ingress, egress, ..policy.clone() }
 }

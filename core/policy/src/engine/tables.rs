@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_model::Name;
 
 use super::{Changes, Engine, HostIdentity, Identity, IdentityId, Key, PeerSetId, labels};
-use crate::form::{Direction, Endpoint, Judgement, Policy, Rule, Stage};
+use crate::form::{Direction, Endpoint, Policy, Rule, Stage, StageVerdict};
 use crate::index::Slot;
 use crate::labels::{EndpointLabels, LabelMap};
 use crate::network_sets::{NetworkSet, SetsAtAddress};
@@ -88,10 +88,10 @@ impl<K: Key> Engine<K> {
 
     /// Returns a peer set's entry for a pod address: the pod's verdict, if it differs from the default verdict for that
     /// address.
-    pub fn member(&self, id: PeerSetId, address: IpAddr) -> Option<Judgement> {
+    pub fn peer_set_entry(&self, id: PeerSetId, address: IpAddr) -> Option<StageVerdict> {
         let peer_set = self.peer_sets.get(&id)?;
         let pods: Vec<(Slot, &Endpoint)> =
-            self.at(address).filter(|(_, endpoint)| peer_set.can_have_entry(endpoint)).collect();
+            self.endpoints_at(address).filter(|(_, endpoint)| peer_set.can_have_entry(endpoint)).collect();
         if pods.is_empty() {
             return None;
         }
@@ -106,9 +106,9 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns a peer set's verdict for an address: its entry if it has one, otherwise the default verdict.
-    pub fn judgement(&self, id: PeerSetId, address: IpAddr) -> Option<Judgement> {
+    pub fn peer_verdict(&self, id: PeerSetId, address: IpAddr) -> Option<StageVerdict> {
         let by_address = || Some(self.peer_sets.get(&id)?.evaluate_address(address, &self.address_sets));
-        self.member(id, address).or_else(by_address)
+        self.peer_set_entry(id, address).or_else(by_address)
     }
 
     /// Returns the IDs of all peer sets in use.
@@ -117,7 +117,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns the keys of all compiled tables, as if everything had just been added.
-    pub fn everything(&self) -> Changes<K> {
+    pub fn all_as_changes(&self) -> Changes<K> {
         let mut members = BTreeSet::new();
         for (id, peer_set) in &self.peer_sets {
             let slots = self.entry_candidates(peer_set);
@@ -138,12 +138,12 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns the number of policies.
-    pub fn policies(&self) -> usize {
+    pub fn policy_count(&self) -> usize {
         self.policies.len()
     }
 
     /// Returns all enforced policies, sorted by ID.
-    pub(crate) fn written(&self) -> impl Iterator<Item = &Policy> {
+    pub(crate) fn enforced_policies(&self) -> impl Iterator<Item = &Policy> {
         self.policies.values()
     }
 
@@ -162,7 +162,7 @@ impl<K: Key> Engine<K> {
     }
 
     /// Returns the endpoints that have this address.
-    pub(crate) fn at(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
+    pub(crate) fn endpoints_at(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
         let slots = self.by_address.get(&address).into_iter().flatten();
         slots.filter_map(|slot| Some((*slot, &self.endpoints.get(*slot)?.endpoint)))
     }
@@ -170,7 +170,7 @@ impl<K: Key> Engine<K> {
     /// Returns the possible owners of an address: one [`Occupant`] for each pod that claims it, or a single one without
     /// a pod.
     pub(crate) fn occupants(&self, address: IpAddr) -> Vec<Occupant<'_>> {
-        let pods = self.at(address).filter(|(_, endpoint)| !endpoint.is_host());
+        let pods = self.endpoints_at(address).filter(|(_, endpoint)| !endpoint.is_host());
         let mut all: Vec<Occupant<'_>> = pods.map(|(slot, _)| self.occupant(address, Some(slot))).collect();
         if all.is_empty() {
             all.push(self.occupant(address, None));
@@ -188,7 +188,7 @@ impl<K: Key> Engine<K> {
     /// selector.
     pub(crate) fn matches_own_selector(&self, slot: Slot, rule: &Rule) -> bool {
         let selector = rule.own.as_ref().and_then(|own| own.selector.as_ref());
-        selector.is_none_or(|selector| self.labels_of(slot).is_some_and(|labels| labels.fit(selector)))
+        selector.is_none_or(|selector| self.labels_of(slot).is_some_and(|labels| labels.matches(selector)))
     }
 
     /// Returns every port number that at least one endpoint declares under this name and protocol.

@@ -9,11 +9,11 @@ use tartan_model::{Cidr, Family, Name};
 
 use super::Rulebook;
 use crate::engine::{Key, MeshRole};
-use crate::form::{Endpoint, NamedPort, Policy, PortSet, Ports, Remote, Tier, Traffic};
+use crate::form::{Endpoint, NamedPort, PeerMatch, Policy, PortSet, Ports, Tier, Traffic};
 use crate::index::{Index, SelectorId};
 use crate::labels::{EndpointLabels, POOLS};
 use crate::ports::{ECHO, ICMP, WITH_PORTS};
-use crate::ranges::{AddressRanges, Point, cut, joined};
+use crate::ranges::{AddressRanges, Point, merge_ranges, split_at_boundaries};
 use crate::waypoint;
 
 /// Maximum number of sample addresses.
@@ -25,7 +25,7 @@ const DOCUMENTATION_ADDRESSES: [&str; 4] = ["198.51.100.1", "203.0.113.1", "192.
 /// All properties of an address that rules can match on. The rules of one rulebook treat addresses with equal values
 /// identically.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Traits {
+pub struct AddressSignature {
     family: Family,
     pods: Vec<EndpointSignature>,
     hosts: Vec<EndpointSignature>,
@@ -66,14 +66,14 @@ impl MatchCriteria {
             all.selectors.acquire(&policy.selector, |_| None);
             for rule in policy.all_rules() {
                 all.protocols.extend(rule.not_protocol);
-                for remote in rule.own.iter().chain(rule.remotes.iter().flatten()) {
+                for remote in rule.own.iter().chain(rule.peers.iter().flatten()) {
                     all.add(remote);
                     nets.extend(remote.nets.iter().flatten().chain(&remote.not_nets));
                 }
                 // Such a rule implicitly opens the pod's HBONE tunnel port to its waypoint, and may close the port to
                 // other clients.
-                let is_istio_tier = Tier::OF_ISTIO.contains(&policy.tier.name.as_str());
-                let tunnels = (rule.call.is_some() || is_istio_tier).then(waypoint::tunnels);
+                let is_istio_tier = Tier::ISTIO_TIERS.contains(&policy.tier.name.as_str());
+                let tunnels = (rule.request.is_some() || is_istio_tier).then(waypoint::tunnels);
                 for traffic in rule.traffic.iter().flatten().chain(&tunnels) {
                     let ports = [&traffic.server, &traffic.client].into_iter().flat_map(ports_of);
                     all.port_names.extend(ports.filter_map(|ports| match ports {
@@ -92,7 +92,7 @@ impl MatchCriteria {
         all
     }
 
-    fn add(&mut self, remote: &Remote) {
+    fn add(&mut self, remote: &PeerMatch) {
         for selector in remote.selector.iter().chain(&remote.not_selector) {
             self.selectors.acquire(selector, |_| None);
         }
@@ -107,22 +107,23 @@ impl MatchCriteria {
         let named = endpoint.ports.iter().filter(|port| self.port_names.contains(&port.name));
         let mut ports: Vec<NamedPort> = named.cloned().collect();
         ports.sort_unstable();
-        let selectors = self.selectors.picking(labels);
+        let selectors = self.selectors.selectors_matching(labels);
         EndpointSignature { selectors, ports, profiles: endpoint.profiles.clone().unwrap_or_default(), role }
     }
 }
 
 impl<K: Key> Rulebook<K> {
     fn criteria(&self) -> &MatchCriteria {
-        let all = || Arc::new(MatchCriteria::of(self.engine.written().chain(self.engine.profiles())));
+        let all =
+            || Arc::new(MatchCriteria::of(self.engine.enforced_policies().chain(self.engine.profiles())));
         self.criteria.get_or_init(all)
     }
 
     /// Returns the properties of an address that rules can match on.
-    pub fn traits(&self, address: IpAddr) -> Traits {
+    pub fn address_signature(&self, address: IpAddr) -> AddressSignature {
         let all = self.criteria();
         let (mut pods, mut hosts) = (Vec::new(), Vec::new());
-        for (slot, endpoint) in self.engine.at(address) {
+        for (slot, endpoint) in self.engine.endpoints_at(address) {
             let Some(labels) = self.engine.labels_of(slot) else { continue };
             let alike = if endpoint.is_host() { &mut hosts } else { &mut pods };
             alike.push(all.endpoint_signature(endpoint, &labels, self.engine.mesh_role(endpoint)));
@@ -130,15 +131,15 @@ impl<K: Key> Rulebook<K> {
         pods.sort_unstable();
         hosts.sort_unstable();
         let occupant = self.engine.occupant(address, None);
-        let sets = occupant.sets.iter().flat_map(|(_, labels)| all.selectors.picking(labels));
+        let sets = occupant.sets.iter().flat_map(|(_, labels)| all.selectors.selectors_matching(labels));
         let sets = sets.collect::<BTreeSet<SelectorId>>().into_iter().collect();
         let interval = all.boundaries.partition_point(|edge| *edge <= address);
-        Traits { family: Family::of(address), pods, hosts, sets, interval }
+        AddressSignature { family: Family::of(address), pods, hosts, sets, interval }
     }
 
     /// Returns up to 10,000 sample addresses: one per family for each network set, one for each range that rules
     /// mention, and one per family that nothing mentions.
-    pub fn samples(&self) -> Vec<IpAddr> {
+    pub fn sample_addresses(&self) -> Vec<IpAddr> {
         let boundaries = &self.criteria().boundaries;
         // Packets never carry the unspecified address, so use the next address instead.
         let is_usable = |address: &IpAddr| !address.is_unspecified();
@@ -158,14 +159,15 @@ impl<K: Key> Rulebook<K> {
 
     /// Returns one address per family that is in no rule's range, in no network set, and on no endpoint.
     fn unmentioned_addresses(&self) -> Vec<IpAddr> {
-        let remotes = self.engine.written().flat_map(Policy::all_rules);
-        let remotes = remotes.flat_map(|rule| rule.own.iter().chain(rule.remotes.iter().flatten()));
+        let remotes = self.engine.enforced_policies().flat_map(Policy::all_rules);
+        let remotes = remotes.flat_map(|rule| rule.own.iter().chain(rule.peers.iter().flatten()));
         let nets = remotes.flat_map(|remote| remote.nets.iter().flatten().chain(&remote.not_nets));
         let nets = AddressRanges::of(nets.filter(|net| net.length() > 0).copied());
         let sets: Vec<&AddressRanges> = self.engine.sets().map(|set| &set.addresses).chain([&nets]).collect();
         let remaining = AddressRanges::everything().without(&AddressRanges::union(sets));
-        let is_free =
-            |address: &IpAddr| remaining.contains(*address) && self.engine.at(*address).next().is_none();
+        let is_free = |address: &IpAddr| {
+            remaining.contains(*address) && self.engine.endpoints_at(*address).next().is_none()
+        };
         let usual: Vec<IpAddr> =
             DOCUMENTATION_ADDRESSES.iter().filter_map(|address| address.parse().ok()).collect();
         let of_family = |family: Family| {
@@ -180,7 +182,7 @@ impl<K: Key> Rulebook<K> {
     /// Returns the server port ranges that the rules distinguish, sorted, as (protocol, first port, last port). For
     /// TCP, UDP and SCTP the result also includes one port that no rule names. ICMP types and codes are encoded as
     /// ports, as in [`Traffic`].
-    pub fn traffic(&self) -> Vec<(u8, u16, u16)> {
+    pub fn distinct_port_ranges(&self) -> Vec<(u8, u16, u16)> {
         let all = self.criteria();
         let protocols = all.protocols.iter().copied().chain(WITH_PORTS);
         let mut by_protocol: BTreeMap<u8, Vec<(u16, u16)>> = protocols.map(|it| (it, Vec::new())).collect();
@@ -210,13 +212,13 @@ fn ports_of(set: &PortSet) -> impl Iterator<Item = &Ports> {
 fn split_port_ranges(protocol: u8, ranges: Vec<(u16, u16)>) -> BTreeSet<(u8, u16, u16)> {
     let mut all = BTreeSet::new();
     let counted = ranges.iter().enumerate().map(|(at, (first, last))| (*first, *last, at));
-    cut(counted, u16::MAX, |first, last, covering| {
+    split_at_boundaries(counted, u16::MAX, |first, last, covering| {
         if !covering.is_empty() {
             all.insert((protocol, first, last));
         }
         Some(())
     });
-    let named = joined(ranges);
+    let named = merge_ranges(ranges);
     let is_named = |port: &u16| named.iter().any(|(first, last)| (*first..=*last).contains(port));
     let mut echoes = ICMP.into_iter().zip(ECHO);
     let usual = echoes.find(|(icmp, _)| *icmp == protocol).map(|(_, echo)| u16::from(echo) << 8);

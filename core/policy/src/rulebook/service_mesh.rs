@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use tartan_model::{Cidr, ObjectName};
 
-use super::{Rulebook, Touched};
-use crate::call::{Call, Certificate};
-use crate::calls::Calls;
-use crate::engine::{Changes, Key, Likeness};
+use super::{CacheInvalidation, Rulebook};
+use crate::engine::{Changes, IdentityCacheKey, Key};
 use crate::explain::{Explanation, Flow};
 use crate::form::{Direction, Endpoint, Ports, TCP};
 use crate::index::Slot;
 use crate::labels::POOLS;
 use crate::network_sets::{NetworkSet, SetKey};
 use crate::ranges::AddressRanges;
+use crate::request::{Certificate, ProxyRequest};
+use crate::request_rules::RequestRules;
 
 /// Maximum number of policy-distinct kinds of backend that are evaluated for one Service.
 const MAX_BACKEND_CLASSES: usize = 64;
@@ -40,7 +40,7 @@ impl<K: Key> Rulebook<K> {
             return Changes::none();
         }
         self.pools = pools.clone();
-        self.touched = Touched::All;
+        self.invalidation = CacheInvalidation::All;
         let set = NetworkSet {
             namespace: None,
             labels: Arc::default(),
@@ -53,23 +53,28 @@ impl<K: Key> Rulebook<K> {
 
     /// Returns the rules that remain to be evaluated for each HTTP request on a connection. Only the server's ingress
     /// rules are included, because the kernel has already enforced the client's egress rules.
-    pub fn calls(&self, flow: &Flow, certificate: &Certificate) -> Calls {
-        self.engine.calls(flow, certificate)
+    pub fn request_rules(&self, flow: &Flow, certificate: &Certificate) -> RequestRules {
+        self.engine.request_rules(flow, certificate)
     }
 
     /// Returns the verdict for an HTTP request and the rules that led to it, using the policies of both ends.
-    pub fn explain_call(&self, flow: &Flow, certificate: &Certificate, call: &Call) -> Explanation {
-        self.engine.explain_call(flow, certificate, call)
+    pub fn explain_request(
+        &self,
+        flow: &Flow,
+        certificate: &Certificate,
+        call: &ProxyRequest,
+    ) -> Explanation {
+        self.engine.explain_request(flow, certificate, call)
     }
 
     /// Returns backend addresses and target ports for a Service's TCP address. Backends that the policies treat alike
     /// are represented by a single entry. Returns None if there is no such Service, if it has no backends, or if more
     /// than 64 entries would be needed.
-    pub fn behind(&self, service: SocketAddr) -> Option<Vec<SocketAddr>> {
-        let (name, target) = self.services.at(service)?;
-        let mut servers: BTreeMap<(Option<Likeness>, u16), SocketAddr> = BTreeMap::new();
+    pub fn service_backends(&self, service: SocketAddr) -> Option<Vec<SocketAddr>> {
+        let (name, target) = self.services.find_by_address(service)?;
+        let mut servers: BTreeMap<(Option<IdentityCacheKey>, u16), SocketAddr> = BTreeMap::new();
         let mut add = |pod: Option<Slot>, address: IpAddr, port: u16| {
-            let likeness = pod.and_then(|slot| self.engine.likeness(slot, Direction::Ingress));
+            let likeness = pod.and_then(|slot| self.engine.identity_cache_key(slot, Direction::Ingress));
             if address.is_ipv4() == service.is_ipv4() {
                 servers.entry((likeness, port)).or_insert(SocketAddr::new(address, port));
             }
@@ -77,7 +82,7 @@ impl<K: Key> Rulebook<K> {
         match self.services.backends(name) {
             Some(backends) => {
                 for backend in backends.iter().filter(|backend| backend.protocol == TCP) {
-                    let at = self.engine.at(backend.address).filter(|(_, pod)| !pod.is_host());
+                    let at = self.engine.endpoints_at(backend.address).filter(|(_, pod)| !pod.is_host());
                     let pods: Vec<(Slot, &Endpoint)> = at.collect();
                     let port = backend.port.unwrap_or(service.port());
                     // A backend does not record which Service port it belongs to, so compare its port with the target
@@ -112,8 +117,8 @@ impl<K: Key> Rulebook<K> {
     }
 
     /// Returns the connections whose requests may have a different verdict since the last call, and resets that record.
-    pub fn take_touched(&mut self) -> Touched {
-        std::mem::take(&mut self.touched)
+    pub fn take_invalidation(&mut self) -> CacheInvalidation {
+        std::mem::take(&mut self.invalidation)
     }
 }
 

@@ -17,22 +17,22 @@ const MAX_LISTED_PODS: usize = 20;
 
 /// A warning about a policy that is enforced, but probably not in the way the user intended.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Remark {
+pub enum PolicyWarning {
     /// Policies refer to a tier that does not exist, so they are evaluated last.
-    NoTier { tier: String, policies: Vec<PolicyId> },
+    MissingTier { tier: String, policies: Vec<PolicyId> },
     /// A policy has rules that match HTTP requests, which only a proxy can see. Without a service mesh these rules
     /// never match.
-    AsksCalls {
+    NeedsProxy {
         policy: PolicyId,
         /// Number of rules that match HTTP requests.
         rules: usize,
         /// Up to 20 local pods that the policy selects but that have no proxy to enforce these rules.
-        unasked: Vec<String>,
+        pods_without_proxy: Vec<String>,
     },
     /// A local host endpoint refers to a profile that does not exist. A missing profile denies all traffic.
-    NoProfile { endpoint: String, profile: Name },
+    MissingProfile { endpoint: String, profile: Name },
     /// A policy has rules with unsupported fields. These rules fail closed: they allow nothing, or deny everything.
-    Closed {
+    FailsClosed {
         policy: PolicyId,
         /// Number of rules that fail closed.
         rules: usize,
@@ -41,42 +41,43 @@ pub enum Remark {
 
 impl<K: Key> Rulebook<K> {
     /// Returns the warnings for the objects that are currently in effect.
-    pub fn remarks(&self) -> Vec<Remark> {
+    pub fn warnings(&self) -> Vec<PolicyWarning> {
         let mut by_tier: BTreeMap<&str, Vec<PolicyId>> = BTreeMap::new();
-        for policy in self.written().filter(|policy| self.known_tier(&policy.tier.name).is_none()) {
+        for policy in self.enforced_policies().filter(|policy| self.known_tier(&policy.tier.name).is_none()) {
             by_tier.entry(&policy.tier.name).or_default().push(policy.id.clone());
         }
         let no_tier = by_tier.into_iter();
-        let no_tier = no_tier.map(|(tier, policies)| Remark::NoTier { tier: tier.to_owned(), policies });
-        let request_rules = self.written().filter_map(|policy| {
+        let no_tier =
+            no_tier.map(|(tier, policies)| PolicyWarning::MissingTier { tier: tier.to_owned(), policies });
+        let request_rules = self.enforced_policies().filter_map(|policy| {
             let rules = count_request_rules(policy, |_| true);
             (rules > 0).then(|| {
-                let unasked = self.engine.unasked(policy).into_iter().filter(|pod| pod.local);
+                let unasked = self.engine.pods_without_proxy(policy).into_iter().filter(|pod| pod.local);
                 let mut unasked: Vec<String> = unasked.map(Endpoint::full_name).collect();
                 unasked.sort_unstable();
                 unasked.truncate(MAX_LISTED_PODS);
-                Remark::AsksCalls { policy: policy.id.clone(), rules, unasked }
+                PolicyWarning::NeedsProxy { policy: policy.id.clone(), rules, pods_without_proxy: unasked }
             })
         });
         // Istio's own proxies enforce the conditions that only Istio supports. Behind any other proxy, such rules fail
         // closed.
-        let istio_only = self.written().filter_map(|policy| {
+        let istio_only = self.enforced_policies().filter_map(|policy| {
             let rules = count_request_rules(policy, |call| call.is_left_to_istio);
             let has_other_proxy = |pod: &&Endpoint| {
-                pod.local && self.engine.mesh_role(pod).is_asked() && !self.engine.is_asked_by_istio(pod)
+                pod.local && self.engine.mesh_role(pod).is_proxied() && !self.engine.has_istio_proxy(pod)
             };
             let is_closed = rules > 0 && self.engine.pods_of(policy).iter().any(has_other_proxy);
-            is_closed.then(|| Remark::Closed { policy: policy.id.clone(), rules })
+            is_closed.then(|| PolicyWarning::FailsClosed { policy: policy.id.clone(), rules })
         });
         let closed = self.objects.iter().filter_map(|((kind, name), object)| {
             let PolicyObject::ClusterNetworkPolicy(policy) = object.as_ref() else { return None };
             let rules = cluster_policy::count_unsupported_rules(&policy.spec);
-            (rules > 0).then(|| Remark::Closed { policy: PolicyId::of(*kind, name), rules })
+            (rules > 0).then(|| PolicyWarning::FailsClosed { policy: PolicyId::of(*kind, name), rules })
         });
         let no_profile = self.hosts.values().filter(|host| host.local).flat_map(|host| {
             let missing = host.profiles.iter().flatten().filter(move |profile| !self.has_profile(profile));
             let endpoint = &host.name;
-            missing.map(move |profile| Remark::NoProfile {
+            missing.map(move |profile| PolicyWarning::MissingProfile {
                 endpoint: endpoint.to_string(),
                 profile: profile.clone(),
             })
@@ -85,9 +86,10 @@ impl<K: Key> Rulebook<K> {
     }
 
     /// Returns true if a policy has an ingress rule that matches on the client's service account.
-    pub fn asks_accounts(&self, policy: &PolicyId) -> bool {
-        let rules = self.written().filter(|known| known.id == *policy).flat_map(|known| &known.ingress);
-        let mut clients = rules.flatten().flat_map(|rule| rule.remotes.iter().flatten());
+    pub fn matches_service_accounts(&self, policy: &PolicyId) -> bool {
+        let rules =
+            self.enforced_policies().filter(|known| known.id == *policy).flat_map(|known| &known.ingress);
+        let mut clients = rules.flatten().flat_map(|rule| rule.peers.iter().flatten());
         clients.any(|client| client.selector.as_ref().is_some_and(|it| it.to_string().contains(ACCOUNT)))
     }
 
@@ -99,7 +101,7 @@ impl<K: Key> Rulebook<K> {
 
 /// Counts the ingress rules, as the user wrote them, that have an HTTP condition for which `predicate` returns true.
 pub(crate) fn count_request_rules(policy: &Policy, predicate: impl Fn(&CallMatch) -> bool) -> usize {
-    let has_condition = |rule: &&Rule| rule.call.as_ref().is_some_and(|call| predicate(call));
+    let has_condition = |rule: &&Rule| rule.request.as_ref().is_some_and(|call| predicate(call));
     let numbers = policy.ingress.iter().flatten().filter(has_condition).map(|rule| rule.number);
     numbers.collect::<BTreeSet<usize>>().len()
 }

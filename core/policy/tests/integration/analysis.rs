@@ -8,7 +8,8 @@ use tartan_api::explain::{Explain, Party, Verdict};
 use tartan_model::{Family, ProtocolNumber};
 use tartan_objects::object::{Object, parse};
 use tartan_policy::analysis::{
-    AskedEnds, Change, Edge, Finding, Site, Survey, UnknownParty, differences, edges, lint, words,
+    Change, Edge, EvaluatedEnds, Finding, OfflineCluster, Survey, UnknownParty, differences, edges, lint,
+    name_sample_addresses,
 };
 
 /// Manifests of the pods, nodes and other objects that every test starts with.
@@ -161,19 +162,23 @@ const PORTS: [(u8, u16); 14] = [
 /// Client name, server name, protocol and port.
 type Connection = (String, String, u8, u16);
 
-fn site(policies: &[usize]) -> Site {
+fn site(policies: &[usize]) -> OfflineCluster {
     let text = policies
         .iter()
         .map(|number| POLICIES[*number])
         .fold(PARTIES.to_owned(), |text, policy| format!("{text}---\n{policy}\n"));
-    Site::new(&objects(&text))
+    OfflineCluster::new(&objects(&text))
 }
 
 fn objects(text: &str) -> Vec<Object> {
     parse("p.yaml", text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn verdict(site: &Site, (from, to, protocol, port): &Connection, family: Family) -> Option<Verdict> {
+fn verdict(
+    site: &OfflineCluster,
+    (from, to, protocol, port): &Connection,
+    family: Family,
+) -> Option<Verdict> {
     let [kind, code] = port.to_be_bytes();
     let asked = Explain {
         source: from.parse().unwrap(),
@@ -280,7 +285,7 @@ proptest! {
 }
 
 fn findings(text: &str) -> Vec<(String, Option<usize>, &'static str)> {
-    let found: Vec<Finding> = Site::new(&objects(&format!("{PARTIES}---\n{text}"))).survey(lint);
+    let found: Vec<Finding> = OfflineCluster::new(&objects(&format!("{PARTIES}---\n{text}"))).survey(lint);
     found.into_iter().map(|it| (it.policy.name.to_string(), it.rule, it.code)).collect()
 }
 
@@ -339,9 +344,9 @@ fn graph_keeps_a_nodes_own_pods_in_their_group() {
     let drawn = site(&[]).survey(|survey| {
         let own = survey.parties.iter().find(|party| party.name == one).unwrap();
         let asked = |client: IpAddr, server: IpAddr| {
-            if own.addresses.contains(&server) { AskedEnds::Neither } else { AskedEnds::Both(client) }
+            if own.addresses.contains(&server) { EvaluatedEnds::Neither } else { EvaluatedEnds::Both(client) }
         };
-        edges(&Survey { book: survey.book, parties: survey.parties, asked: &asked })
+        edges(&Survey { book: survey.book, parties: survey.parties, evaluated_ends: &asked })
     });
     let of_node: Vec<&Edge> = drawn.iter().filter(|edge| edge.from == ["node:n1"]).collect();
     assert!(of_node.iter().any(|edge| edge.to.contains(&one)), "{drawn:?}");
@@ -355,7 +360,8 @@ kind: GlobalNetworkPolicy
 metadata: {name: a}
 spec: {ingress: [{action: Allow, source: {nets: [10.0.0.0/8, 0.0.0.0/0], notNets: [10.1.0.0/16]}}]}
 ";
-    let found = Site::new(&objects(&format!("{PARTIES}---\n{policy}"))).survey(|survey| words(&[survey]));
+    let found = OfflineCluster::new(&objects(&format!("{PARTIES}---\n{policy}")))
+        .survey(|survey| name_sample_addresses(&[survey]));
     for (address, expected) in [
         ("10.0.0.0", "10.0.0.0/8"),
         ("10.1.0.0", "10.1.0.0/16"),
@@ -410,14 +416,14 @@ spec: {selector: app == 'web', ingress: [{action: Allow, http: {methods: [GET], 
     assert_eq!(findings(&network(true)), no_proxy);
     assert_eq!(findings(&network(false)), no_proxy);
     let with_proxy = PARTIES.replace("labels: {app: web}", "labels: {app: web, tartan.dev/proxy: envoy}");
-    let site = Site::new(&objects(&format!("{with_proxy}---\n{policy}")));
+    let site = OfflineCluster::new(&objects(&format!("{with_proxy}---\n{policy}")));
     assert!(site.survey(lint).is_empty());
-    let calls = |edge: &Edge| edge.to.contains(&"shop/web-1".to_owned()).then(|| edge.calls.clone());
+    let calls = |edge: &Edge| edge.to.contains(&"shop/web-1".to_owned()).then(|| edge.requests.clone());
     let calls: BTreeSet<Vec<String>> = site.survey(edges).iter().filter_map(calls).collect();
     assert_eq!(calls, BTreeSet::from([vec!["GET /api/**".to_owned()]]));
-    let post = Site::new(&objects(&format!("{with_proxy}---\n{}", policy.replace("GET", "POST"))));
+    let post = OfflineCluster::new(&objects(&format!("{with_proxy}---\n{}", policy.replace("GET", "POST"))));
     let found = site.survey(|was| post.survey(|will_be| differences(was, will_be)));
-    let calls = |change: &Change| [change.calls_before.clone(), change.calls_after.clone()].concat();
+    let calls = |change: &Change| [change.requests_before.clone(), change.requests_after.clone()].concat();
     let calls: BTreeSet<Vec<String>> = found.changes.iter().map(calls).collect();
     assert_eq!(calls, BTreeSet::from([["GET /api/**", "POST /api/**"].map(str::to_owned).to_vec()]));
     let asked = |request: &str| Explain {
@@ -467,7 +473,7 @@ metadata: {{name: web, namespace: shop}}
 spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{{ports: [{ports}]}}]}}
 "
         );
-        let found = Site::new(&objects(&format!("{ambient}---\n{policy}"))).survey(lint);
+        let found = OfflineCluster::new(&objects(&format!("{ambient}---\n{policy}"))).survey(lint);
         found.iter().map(|finding| finding.code).collect::<Vec<_>>()
     };
     assert_eq!(codes("{port: 8080}"), ["HbonePortShut"]);
@@ -498,7 +504,7 @@ metadata: {{name: web, namespace: shop}}
 spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{rule}]}}
 "
         );
-        let found = Site::new(&objects(&format!("{parties}---\n{others}"))).survey(lint);
+        let found = OfflineCluster::new(&objects(&format!("{parties}---\n{others}"))).survey(lint);
         found.iter().map(|finding| finding.code).collect::<Vec<_>>()
     };
     let from = |label: &str, port: u16| {

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use tartan_model::Verdict;
 use tartan_oracle::generate::{call, cluster_with_mesh, flow};
 use tartan_oracle::reference::request_verdict;
-use tartan_policy::call::{Call, Certificate, HttpCall};
+use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 
 use crate::tables::{Tables, engine_flow, load_cluster, without_early_stages};
 
@@ -29,19 +29,19 @@ proptest! {
         for (flow, (http, account)) in requests {
             let expected = request_verdict(&cluster, flow, http.as_ref(), account.as_ref());
             let certificate = account.clone().map_or(Certificate::None, Certificate::Of);
-            let call = Call { http: http.as_ref().map(HttpCall::from), by_istio: false };
+            let call = ProxyRequest { http: http.as_ref().map(NormalizedRequest::from), by_istio: false };
             let connection = engine_flow(flow);
 
             let passes = tables.allows(flow);
-            let calls = book.calls(&connection, &certificate);
-            let (answer, by) = calls.judge(&call);
+            let calls = book.request_rules(&connection, &certificate);
+            let (answer, by) = calls.evaluate(&call);
             let is_allowed = passes && answer == Verdict::Allow;
             prop_assert_eq!(
                 is_allowed, expected == Verdict::Allow,
                 "{:?} {:?} {:?}: the kernel {}, and then {:?}", flow, http, account, passes, by
             );
 
-            let explained = book.explain_call(&connection, &certificate, &call);
+            let explained = book.explain_request(&connection, &certificate, &call);
             prop_assert_eq!(explained.verdict, expected, "{:?} {:?} {:?}", flow, call, explained);
             let without_request = book.explain(&connection);
             prop_assert_eq!(without_request.verdict == Verdict::Allow, passes, "{:?} {:?}", flow, without_request);

@@ -9,9 +9,9 @@ use tartan_objects::core_v1::PodObject;
 use tartan_objects::endpoint::selectable;
 use tartan_objects::object::{Object, ObjectKind, PolicyObject};
 use tartan_objects::policy::Protocol;
-use tartan_oracle::cases::world::{self, NAMESPACES, OUTSIDE, SERVED};
+use tartan_oracle::cases::world::{self, NAMESPACES, OUTSIDE, SERVED_PORTS};
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
-use tartan_oracle::reference::{Flow, number_of};
+use tartan_oracle::reference::{Flow, protocol_number};
 use tartan_policy::form::{Endpoint, NamedPort};
 use tartan_policy::{Changes, explain, host_endpoint};
 
@@ -95,7 +95,7 @@ impl CaseRunner {
         let named = |port: u16| {
             protocols.map(|(protocol, word)| NamedPort {
                 name: format!("serve-{port}-{word}"),
-                protocol: number_of(protocol),
+                protocol: protocol_number(protocol),
                 port,
             })
         };
@@ -104,9 +104,9 @@ impl CaseRunner {
             Some(object) => {
                 let written = object.ports.iter();
                 let port = |name: &str, protocol, port| NamedPort { name: name.to_owned(), protocol, port };
-                written.map(|it| port(&it.name, number_of(it.protocol), it.port)).collect()
+                written.map(|it| port(&it.name, protocol_number(it.protocol), it.port)).collect()
             }
-            None => SERVED.into_iter().flat_map(named).collect(),
+            None => SERVED_PORTS.into_iter().flat_map(named).collect(),
         };
         let endpoint = Endpoint {
             namespace: Some(namespace.parse().unwrap()),
@@ -184,7 +184,7 @@ impl CaseRunner {
     }
 
     fn differences<'a>(&'a self, expectation: &'a Expectation) -> impl Iterator<Item = String> + 'a {
-        expectation.cells.iter().filter_map(|((from, to), expected)| {
+        expectation.matrix.iter().filter_map(|((from, to), expected)| {
             let flow = self.flow(from, to, expectation);
             let Flow { protocol, port, client_port, .. } = flow;
             let asked = explain::Flow { client: flow.from, server: flow.to, protocol, port, client_port };
@@ -199,11 +199,11 @@ impl CaseRunner {
         let (icmp, echo_request) = if self.family == Family::Ipv4 { (1, 8) } else { (58, 128) };
         let message = |kind, code| (icmp, u16::from_be_bytes([kind, code]));
         let (protocol, port) = match expectation.probe {
-            Probe::Port(protocol, port) => (number_of(protocol), port),
+            Probe::Port(protocol, port) => (protocol_number(protocol), port),
             Probe::Icmp => message(echo_request, 0),
             Probe::Message(kind, code) => message(kind, code),
         };
-        let client_port = expectation.client_port.unwrap_or(explain::USUAL_CLIENT_PORT);
+        let client_port = expectation.client_port.unwrap_or(explain::DEFAULT_CLIENT_PORT);
         let [from, to] = [from, to].map(|location| address(self.family, location));
         Flow { from, to, protocol, port, client_port }
     }

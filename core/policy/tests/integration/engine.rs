@@ -60,14 +60,14 @@ proptest! {
     ) {
         let book = load_cluster(&cluster, None);
         let mut alike: BTreeMap<_, Verdict> = BTreeMap::new();
-        let traffic = book.traffic();
+        let traffic = book.distinct_port_ranges();
         for flow in flows.iter().filter(|flow| flow.from != flow.to) {
             let contains_flow = |(protocol, first, last): &(u8, u16, u16)| {
                 *protocol == flow.protocol && (*first..=*last).contains(&flow.port)
             };
             // All ports that no rule names share the class None.
             let class = traffic.iter().position(contains_flow);
-            let ends = [flow.from, flow.to].map(|address| book.traits(address));
+            let ends = [flow.from, flow.to].map(|address| book.address_signature(address));
             let verdict = book.explain(&engine_flow(flow)).verdict;
             let first = *alike.entry((ends, flow.protocol, class, flow.client_port)).or_insert(verdict);
             prop_assert_eq!(verdict, first, "{:?}", flow);
@@ -91,7 +91,7 @@ proptest! {
         let node = node("n1");
         let (all, here) = (load_cluster(&cluster, None), load_cluster(&cluster, Some(&node)));
         let tables = Tables::of(&here);
-        let known = here.engine().everything().endpoints;
+        let known = here.engine().all_as_changes().endpoints;
         let has = |address: IpAddr, wanted: fn(&Endpoint) -> bool| {
             let known = known.iter().filter_map(|endpoint_key| here.engine().endpoint(endpoint_key));
             known.filter(|one| one.addresses.contains(&address)).any(wanted)
@@ -206,7 +206,7 @@ fn pod(app: &str, address: &str, local: bool) -> Endpoint {
 }
 
 fn tcp(from: &str, to: &str, port: u16) -> Flow {
-    let client_port = explain::USUAL_CLIENT_PORT;
+    let client_port = explain::DEFAULT_CLIENT_PORT;
     Flow { from: from.parse().unwrap(), to: to.parse().unwrap(), protocol: 6, port, client_port }
 }
 
@@ -229,7 +229,7 @@ fn exceeding_the_size_limit_denies_everything() {
         book.settle();
         let [ingress, _] = book.engine().identities_of(&endpoint_key);
         let identity = book.engine().identity(ingress.unwrap()).unwrap();
-        assert_eq!(identity.too_much, too_much, "{rules}");
+        assert_eq!(identity.exceeds_limit, too_much, "{rules}");
         let allowed = Tables::of(&book).allows(&tcp("10.3.1.1", "10.1.1.1", 1000));
         assert_eq!(allowed, !too_much, "{rules}");
     }

@@ -10,11 +10,11 @@ use tartan_objects::core_v1::PodObject;
 use tartan_objects::label::Labels;
 use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind, from_yaml};
 use tartan_objects::policy::{NetworkPolicy, Protocol};
-use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
+use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS};
 use tartan_oracle::cases::{self, Case, Expectation, Labelled, Probe, Step};
 use tartan_oracle::reference::{
     AllowingRule, Cluster, Exemption, Flow, NAMESPACE_NAME, NamedPort, Pod, PolicyName, SideVerdict,
-    evaluate_kubernetes, number_of, verdict,
+    evaluate_kubernetes, protocol_number, verdict,
 };
 
 #[test]
@@ -60,7 +60,7 @@ fn differences(cluster: &Cluster, family: Family, expectation: &Expectation) -> 
     };
     let mut table = String::new();
     let mut differ = false;
-    for ((from, to), expected) in &expectation.cells {
+    for ((from, to), expected) in &expectation.matrix {
         if passes(from, to) != *expected {
             differ = true;
             table += &format!("  {from} -> {to} should {}\n", if *expected { "pass" } else { "be denied" });
@@ -128,7 +128,7 @@ fn flow(family: Family, from: &str, to: &str, probe: Probe) -> Flow {
     let (icmp, echo_request) = if family == Family::Ipv4 { (1, 8) } else { (58, 128) };
     let message = |kind, code| (icmp, u16::from_be_bytes([kind, code]), 0);
     let (protocol, port, client_port) = match probe {
-        Probe::Port(protocol, port) => (number_of(protocol), port, 40_000),
+        Probe::Port(protocol, port) => (protocol_number(protocol), port, 40_000),
         Probe::Icmp => message(echo_request, 0),
         Probe::Message(kind, code) => message(kind, code),
     };
@@ -183,7 +183,7 @@ fn pod(family: Family, name: &str) -> Pod {
         node: world::node_of(short).parse().unwrap(),
         labels: BTreeMap::from([("pod".to_owned(), short.to_owned())]),
         addresses: vec![address(family, name)],
-        ports: SERVED.iter().flat_map(|port| named(*port)).collect(),
+        ports: SERVED_PORTS.iter().flat_map(|port| named(*port)).collect(),
         account: None,
         has_proxy: false,
     }

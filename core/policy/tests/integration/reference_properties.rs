@@ -14,8 +14,8 @@ use tartan_oracle::generate::objects::object;
 use tartan_oracle::generate::spec::{egress_rule, ingress_rule};
 use tartan_oracle::generate::{self, cluster, flow};
 use tartan_oracle::reference::{
-    Cluster, Flow, NetworkPolicyVerdict, PolicyName, SideVerdict, evaluate_kubernetes, verdict,
-    verdict_of_end,
+    Cluster, Flow, NetworkPolicyVerdict, PolicyName, SideVerdict, evaluate_kubernetes, one_sided_verdict,
+    verdict,
 };
 
 fn flows() -> impl Strategy<Value = Vec<Flow>> {
@@ -47,7 +47,7 @@ proptest! {
     #[test]
     fn both_ends_must_allow(cluster in cluster(), flows in flows()) {
         for flow in &flows {
-            let ends = DIRECTIONS.map(|direction| verdict_of_end(&cluster, flow, direction));
+            let ends = DIRECTIONS.map(|direction| one_sided_verdict(&cluster, flow, direction));
             prop_assert_eq!(ends.into_iter().max(), Some(verdict(&cluster, flow)), "{:?}", flow);
         }
     }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde_json::json;
-use tartan_model::{Judgement, Name, ObjectName, PolicyName, Stage, Verdict};
+use tartan_model::{Name, ObjectName, PolicyName, Stage, StageVerdict, Verdict};
 use tartan_objects::endpoint::selectable;
 use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::service::Backend;
-use tartan_policy::explain::{Explanation, Flow, USUAL_CLIENT_PORT};
+use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
 use tartan_policy::form::{Action, Endpoint, Kind, NamedPort, PolicyId};
-use tartan_policy::{Changes, Identity, PeerSetView, Remark, Rulebook, host_endpoint};
+use tartan_policy::{Changes, Identity, PeerSetView, PolicyWarning, Rulebook, host_endpoint};
 
 type Book = Rulebook<&'static str>;
 
@@ -86,7 +86,7 @@ fn book(text: &str) -> Book {
 
 fn explain(book: &Book, from: &str, to: &str, protocol: u8, port: u16) -> Explanation {
     let (client, server) = (at(from), at(to));
-    book.explain(&Flow { client, server, protocol, port, client_port: USUAL_CLIENT_PORT })
+    book.explain(&Flow { client, server, protocol, port, client_port: DEFAULT_CLIENT_PORT })
 }
 
 fn allows(book: &Book, from: &str, to: &str, port: u16) -> bool {
@@ -179,8 +179,8 @@ fn pod_in_a_network_set_matches_the_labels_of_both() {
         let [id, _] = book.engine().identities_of(&"a");
         let peers = book.engine().identity(id.unwrap()).unwrap().otherwise;
         let is_known = allows(&book, "10.0.0.2", "10.0.0.1", 80);
-        let entry = book.engine().member(peers, at("10.0.0.2"));
-        assert!(entry.is_none_or(|verdict| (verdict == Judgement::Allow) == is_known), "{source}");
+        let entry = book.engine().peer_set_entry(peers, at("10.0.0.2"));
+        assert!(entry.is_none_or(|verdict| (verdict == StageVerdict::Allow) == is_known), "{source}");
         (is_known, allows(&book, "10.0.0.9", "10.0.0.1", 80), allows(&book, "192.0.2.1", "10.0.0.1", 80))
     };
     assert_eq!(reaches("{selector: role == 'pods'}"), (true, true, false));
@@ -202,9 +202,10 @@ fn named_port_must_belong_to_the_selected_endpoint() {
         let [_, egress] = book.engine().identities_of(&"a");
         let identity = book.engine().identity(egress.unwrap()).unwrap();
         let web = identity.classes.iter().find(|class| (class.first..=class.last).contains(&8080));
-        let entry = book.engine().member(web.map_or(identity.otherwise, |class| class.peers), at("10.0.0.2"));
+        let entry =
+            book.engine().peer_set_entry(web.map_or(identity.otherwise, |class| class.peers), at("10.0.0.2"));
         let ports = [80, 8080].map(|port| allows(&book, "10.0.0.1", "10.0.0.2", port));
-        assert!(entry.is_none_or(|verdict| (verdict == Judgement::Allow) == ports[1]), "{to}");
+        assert!(entry.is_none_or(|verdict| (verdict == StageVerdict::Allow) == ports[1]), "{to}");
         ports
     };
     assert_eq!(reaches("{selector: role == 'pods', ports: [web]}"), [false, false]);
@@ -223,12 +224,12 @@ fn tiers_are_evaluated_in_order() {
     assert!(!allows(&book, "192.0.2.1", "10.0.0.1", 80));
     let missing = |tier: &str| {
         let policy = PolicyId::of(PolicyObjectKind::GlobalNetworkPolicy, &name(tier));
-        Remark::NoTier { tier: tier.into(), policies: vec![policy] }
+        PolicyWarning::MissingTier { tier: tier.into(), policies: vec![policy] }
     };
-    assert_eq!(book.remarks(), [missing("early"), missing("late")]);
+    assert_eq!(book.warnings(), [missing("early"), missing("late")]);
     let tier = |name: &str, spec: &str| object("Tier", &format!("name: {name}"), spec);
     put(&mut book, &[tier("late", "{order: 20}"), tier("early", "{order: 10}")].concat());
-    assert!(book.remarks().is_empty());
+    assert!(book.warnings().is_empty());
     assert!(!allows(&book, "192.0.2.1", "10.0.0.1", 80) && allows(&book, "203.0.113.1", "10.0.0.1", 80));
     // Reverse the order of the tiers.
     put(&mut book, &tier("late", "{order: 5}"));
@@ -245,11 +246,11 @@ fn http_rules_without_a_mesh_match_nothing_and_warn() {
     let rules = "[{action: Allow, http: {methods: [GET]}}, {action: Allow, protocol: UDP}]";
     let book = book(&global("p", &format!("{{ingress: {rules}}}")));
     let policy = PolicyId::of(PolicyObjectKind::GlobalNetworkPolicy, &name("p"));
-    let unasked = vec!["x/a".to_owned(), "x/b".to_owned()];
-    assert_eq!(book.remarks(), [Remark::AsksCalls { policy, rules: 1, unasked }]);
+    let pods_without_proxy = vec!["x/a".to_owned(), "x/b".to_owned()];
+    assert_eq!(book.warnings(), [PolicyWarning::NeedsProxy { policy, rules: 1, pods_without_proxy }]);
     let explanation = explain(&book, "10.0.0.2", "10.0.0.1", TCP, 80);
     let steps: Vec<(Option<usize>, Option<Action>, bool)> =
-        explanation.steps.iter().map(|step| (step.rule, step.action, step.asks_call)).collect();
+        explanation.steps.iter().map(|step| (step.rule, step.action, step.needs_proxy)).collect();
     let expected = [(Some(0), None, true), (Some(1), None, false), (None, Some(Action::Deny), false)];
     assert_eq!((explanation.verdict, &steps[..]), (Verdict::Deny, &expected[..]));
     assert_eq!(explain(&book, "10.0.0.2", "10.0.0.1", UDP, 53).verdict, Verdict::Allow);
@@ -357,10 +358,13 @@ fn host_endpoint_denies_by_default() {
         with_host(&HOST.replace('}', &format!(", profiles: [{profiles}]}}")), text)
     };
     let open = with_profiles("projectcalico-default-allow", "");
-    assert!(allows(&open, "192.0.2.1", "192.0.2.10", 80) && open.remarks().is_empty());
+    assert!(allows(&open, "192.0.2.1", "192.0.2.10", 80) && open.warnings().is_empty());
     let missing = with_profiles("web", "");
     assert!(!allows(&missing, "192.0.2.1", "192.0.2.10", 80));
-    assert_eq!(missing.remarks(), [Remark::NoProfile { endpoint: "n1-eth0".into(), profile: name("web") }]);
+    assert_eq!(
+        missing.warnings(),
+        [PolicyWarning::MissingProfile { endpoint: "n1-eth0".into(), profile: name("web") }]
+    );
     let rule = "{action: Allow, protocol: TCP, destination: {ports: [80]}}";
     let labels = "{role: other, zone: dmz}";
     let profile = format!("{{labelsToApply: {labels}, ingress: [{rule}]}}");
@@ -392,7 +396,7 @@ fn host_endpoint_stages_are_evaluated_in_order() {
     let allowed = [1, 2, 3, 4, 8].map(|host| allows(&book, &format!("192.0.2.{host}"), "192.0.2.10", 80));
     assert_eq!(allowed, [false, false, true, false, true], "no rule allows replies to 192.0.2.1");
     let of_host = book.engine().host_identities(&"n1").iter();
-    let ends: BTreeMap<(Stage, bool), Judgement> = of_host
+    let ends: BTreeMap<(Stage, bool), StageVerdict> = of_host
         .map(|one| {
             let identity = book.engine().identity(one.otherwise).unwrap();
             let peers = book.engine().peer_set(identity.otherwise).unwrap();
@@ -401,11 +405,11 @@ fn host_endpoint_stages_are_evaluated_in_order() {
         })
         .collect();
     let expected = [
-        ((Stage::Local, true), Judgement::Deny),
-        ((Stage::Local, false), Judgement::Deny),
-        ((Stage::Forwarded, true), Judgement::Deny),
-        ((Stage::BeforeDnat, true), Judgement::Undecided),
-        ((Stage::Untracked, true), Judgement::Undecided),
+        ((Stage::Local, true), StageVerdict::Deny),
+        ((Stage::Local, false), StageVerdict::Deny),
+        ((Stage::Forwarded, true), StageVerdict::Deny),
+        ((Stage::BeforeDnat, true), StageVerdict::Undecided),
+        ((Stage::Untracked, true), StageVerdict::Undecided),
     ];
     assert_eq!(ends, BTreeMap::from(expected));
     // `doNotTrack` and `preDNAT` policies do not apply to pods.
@@ -422,7 +426,7 @@ fn untracked_traffic_needs_rules_for_replies() {
     let open = "[{action: Allow, protocol: TCP, source: {ports: [80]}}]";
     let explanation = explain(&raw("TCP", ""), "192.0.2.1", "192.0.2.10", TCP, 80);
     let last = explanation.decisive.unwrap();
-    assert_eq!((explanation.verdict, last.is_unanswered, last.rule), (Verdict::Deny, true, None));
+    assert_eq!((explanation.verdict, last.replies_denied, last.rule), (Verdict::Deny, true, None));
     assert_eq!(last.policy.name, name("raw"));
     for (egress, expected) in [(open.to_owned(), true), (open.replace("80", "81"), false)] {
         let book = raw("TCP", &format!(", egress: {egress}"));
@@ -481,7 +485,7 @@ fn address_and_port_samples_cover_all_classes() {
     let rules = format!("{allow}, {{action: Deny, protocol: ICMP, icmp: {{type: 13}}}}");
     let set = network_set("s", "{role: s}", "[203.0.113.0/24, 'fd00::/8']");
     let book = book(&[ingress_policy("p", "app == 'a'", &rules), set].concat());
-    let same = |one: &str, other: &str| book.traits(at(one)) == book.traits(at(other));
+    let same = |one: &str, other: &str| book.address_signature(at(one)) == book.address_signature(at(other));
     for (one, other, expected) in [
         ("192.0.2.1", "192.0.2.63", true),
         ("198.51.100.1", "203.0.113.7", true),
@@ -492,7 +496,7 @@ fn address_and_port_samples_cover_all_classes() {
     ] {
         assert_eq!(same(one, other), expected, "{one} {other}");
     }
-    let samples = book.samples();
+    let samples = book.sample_addresses();
     let of_ranges = ["192.0.2.0", "192.0.2.64", "192.0.2.128"];
     for address in of_ranges.into_iter().chain(["203.0.113.0", "fd00::", "198.51.100.1", "2001:db8::1"]) {
         assert!(samples.contains(&at(address)), "{address}: {samples:?}");
@@ -509,7 +513,7 @@ fn address_and_port_samples_cover_all_classes() {
         (UDP, 1, 1),
         (132, 1, 1),
     ];
-    assert_eq!(book.traffic(), expected);
+    assert_eq!(book.distinct_port_ranges(), expected);
 }
 
 #[test]
@@ -530,7 +534,7 @@ fn unsupported_cluster_policy_rules_fail_closed() {
         book.put(kind, &object.name(), Some(Arc::new(object)));
         book.settle();
         let policy = PolicyId::of(kind, &name("c"));
-        assert_eq!(book.remarks(), [Remark::Closed { policy, rules: 1 }]);
+        assert_eq!(book.warnings(), [PolicyWarning::FailsClosed { policy, rules: 1 }]);
         let decisive = explain(&book, "10.0.0.2", "10.0.0.1", TCP, 80).decisive.unwrap();
         (decisive.policy.name.to_string(), decisive.rule, decisive.action.unwrap())
     };

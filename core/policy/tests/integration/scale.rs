@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
-use tartan_oracle::crowd::{endpoint, filled};
+use tartan_oracle::large_cluster::{endpoint, filled_engine};
 use tartan_policy::Rulebook;
 
 #[test]
 fn adding_an_endpoint_is_fast_with_thousands_of_selectors() {
-    let mut engine = filled(1000, 5000);
+    let mut engine = filled_engine(1000, 5000);
     let start = Instant::now();
     for number in 1000..1100 {
         engine.set_endpoint(&number, Some(endpoint(number, false)));

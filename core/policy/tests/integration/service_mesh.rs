@@ -10,11 +10,11 @@ use tartan_objects::call::HttpRequest;
 use tartan_objects::endpoint::selectable;
 use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, USE_WAYPOINT};
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
-use tartan_policy::call::{Call, Certificate, HttpCall};
-use tartan_policy::calls::Calls;
-use tartan_policy::explain::{Explanation, Flow, USUAL_CLIENT_PORT};
+use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow};
 use tartan_policy::form::{Endpoint, Kind, NamedPort, PolicyId};
-use tartan_policy::{Remark, Rulebook, Touched};
+use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
+use tartan_policy::request_rules::RequestRules;
+use tartan_policy::{CacheInvalidation, PolicyWarning, Rulebook};
 
 type Book = Rulebook<&'static str>;
 
@@ -79,24 +79,24 @@ const GET_API: &str = "{action: Allow, http: {methods: [GET], paths: [{prefix: /
 
 fn flow(client: &str, port: u16) -> Flow {
     let (client, server) = (client.parse().unwrap(), WEB.parse().unwrap());
-    Flow { client, server, protocol: 6, port, client_port: USUAL_CLIENT_PORT }
+    Flow { client, server, protocol: 6, port, client_port: DEFAULT_CLIENT_PORT }
 }
 
 fn of(account: &str) -> Certificate {
     Certificate::Of(account.parse().unwrap())
 }
 
-fn call(request: &str) -> Call {
+fn call(request: &str) -> ProxyRequest {
     let request: HttpRequest = request.parse().unwrap();
-    Call { http: Some(HttpCall::from(&request)), by_istio: false }
+    ProxyRequest { http: Some(NormalizedRequest::from(&request)), by_istio: false }
 }
 
-fn allows(calls: &Calls, request: &str) -> bool {
-    calls.judge(&call(request)).0 == Verdict::Allow
+fn allows(calls: &RequestRules, request: &str) -> bool {
+    calls.evaluate(&call(request)).0 == Verdict::Allow
 }
 
 fn explained(book: &Book, client: &str) -> (Verdict, Vec<String>) {
-    let Explanation { verdict, calls, .. } = book.explain(&flow(client, 8080));
+    let Explanation { verdict, allowed_requests: calls, .. } = book.explain(&flow(client, 8080));
     (verdict, calls)
 }
 
@@ -104,12 +104,12 @@ fn explained(book: &Book, client: &str) -> (Verdict, Vec<String>) {
 fn proxy_gets_only_the_rules_that_depend_on_requests() {
     let rules = format!("{{action: Deny, source: {{nets: [192.0.2.0/24]}}}}, {GET_API}");
     let book = book(&to_web(&rules));
-    let calls = book.calls(&flow(FRONTEND, 8080), &Certificate::None);
+    let calls = book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
     assert!(allows(&calls, "GET /api/x") && !allows(&calls, "POST /api/x") && !allows(&calls, "GET /apix"));
-    assert_eq!(calls.texts(), ["GET /api/**"]);
-    assert!(!calls.goes_by_client_port());
+    assert_eq!(calls.describe(), ["GET /api/**"]);
+    assert!(!calls.depends_on_client_port());
     let by = |request: &str| {
-        let (_, step) = calls.judge(&call(request));
+        let (_, step) = calls.evaluate(&call(request));
         step.map(|step| (step.policy.to_string(), step.rule)).unwrap()
     };
     let policy = "NetworkPolicy shop/web".to_owned();
@@ -117,7 +117,7 @@ fn proxy_gets_only_the_rules_that_depend_on_requests() {
     assert_eq!(by("POST /api"), (policy, None), "the tier's default action decides");
     assert_eq!(explained(&book, FRONTEND), (Verdict::Allow, vec!["GET /api/**".to_owned()]));
     assert_eq!(explained(&book, OUTSIDE), (Verdict::Deny, Vec::new()));
-    assert_eq!(Calls::default().judge(&call("GET /")), (Verdict::Allow, None));
+    assert_eq!(RequestRules::default().evaluate(&call("GET /")), (Verdict::Allow, None));
 }
 
 /// Istio's DENY policies are evaluated after its ALLOW policies. One that does not match the client must not be
@@ -140,7 +140,7 @@ fn deciding_rule_is_one_that_matches() {
 fn rule_allowing_all_requests_lists_no_restrictions() {
     let texts = |rules: &str| {
         let book = book(&to_web(rules));
-        book.calls(&flow(FRONTEND, 8080), &Certificate::None).texts()
+        book.request_rules(&flow(FRONTEND, 8080), &Certificate::None).describe()
     };
     assert!(texts(&format!("{GET_API}, {{action: Allow}}")).is_empty());
     assert!(texts("{action: Allow, source: {selector: app == 'frontend'}}").is_empty());
@@ -151,12 +151,12 @@ fn rule_allowing_all_requests_lists_no_restrictions() {
 fn merged_request_rules_must_both_allow() {
     let [mut one, other] = [GET_API, "{action: Allow, http: {methods: [GET, POST]}}"].map(|rule| {
         let book = book(&to_web(rule));
-        book.calls(&flow(FRONTEND, 8080), &Certificate::None)
+        book.request_rules(&flow(FRONTEND, 8080), &Certificate::None)
     });
     assert!(allows(&other, "POST /api"));
     one.extend(other);
     assert!(allows(&one, "GET /api") && !allows(&one, "POST /api") && !allows(&one, "GET /"));
-    assert_eq!(one.texts(), ["(GET /api/**) and (GET,POST *)"]);
+    assert_eq!(one.describe(), ["(GET /api/**) and (GET,POST *)"]);
 }
 
 #[test]
@@ -165,18 +165,24 @@ fn http_rule_allows_nothing_without_a_proxy_or_a_mesh() {
     let id = PolicyId::of(PolicyObjectKind::CalicoNetworkPolicy, &"shop/web".parse().unwrap());
     let warning = |unasked: &[&str]| {
         let unasked = unasked.iter().map(|pod| (*pod).to_owned()).collect();
-        Remark::AsksCalls { policy: id.clone(), rules: 1, unasked }
+        PolicyWarning::NeedsProxy { policy: id.clone(), rules: 1, pods_without_proxy: unasked }
     };
     let mut book = book(&policy);
-    assert_eq!(book.remarks(), [warning(&[])]);
+    assert_eq!(book.warnings(), [warning(&[])]);
     book.set_service_mesh(false);
     book.settle();
-    assert_eq!((explained(&book, FRONTEND).0, book.remarks()), (Verdict::Deny, vec![warning(&["shop/web"])]));
+    assert_eq!(
+        (explained(&book, FRONTEND).0, book.warnings()),
+        (Verdict::Deny, vec![warning(&["shop/web"])])
+    );
     book.set_service_mesh(true);
     book.settle();
     assert_eq!(explained(&book, FRONTEND).0, Verdict::Allow);
     book.set_endpoint(&"web", Some(pod("web", WEB, &[])));
-    assert_eq!((explained(&book, FRONTEND).0, book.remarks()), (Verdict::Deny, vec![warning(&["shop/web"])]));
+    assert_eq!(
+        (explained(&book, FRONTEND).0, book.warnings()),
+        (Verdict::Deny, vec![warning(&["shop/web"])])
+    );
 }
 
 #[test]
@@ -189,7 +195,7 @@ fn external_clients_are_identified_by_certificate() {
     assert_eq!(explained(&book, FRONTEND), (Verdict::Allow, Vec::new()));
     assert_eq!(explained(&book, GATEWAY).0, Verdict::Deny, "the address is in the pod pool");
     let is_allowed = |book: &Book, client: &str, certificate: &Certificate| {
-        allows(&book.calls(&flow(client, 8080), certificate), "GET /")
+        allows(&book.request_rules(&flow(client, 8080), certificate), "GET /")
     };
     assert!(
         is_allowed(&book, OUTSIDE, &of("shop/frontend")) && !is_allowed(&book, OUTSIDE, &of("jobs/frontend"))
@@ -216,7 +222,7 @@ fn kernel_accepts_if_either_outcome_of_a_pass_rule_allows() {
                 metadata: {name: first}\nspec: {order: 1}\n";
     let book = book(&[tier, &calico_policy("first", &first), &to_web("{action: Deny}")].concat());
     let is_allowed =
-        |certificate: &Certificate| allows(&book.calls(&flow(OUTSIDE, 8080), certificate), "GET /");
+        |certificate: &Certificate| allows(&book.request_rules(&flow(OUTSIDE, 8080), certificate), "GET /");
     assert!(is_allowed(&Certificate::None) && !is_allowed(&of("shop/frontend")));
     assert_eq!(explained(&book, OUTSIDE).0, Verdict::Allow);
     assert_eq!(explained(&book, FRONTEND).0, Verdict::Deny);
@@ -229,9 +235,9 @@ fn istio_and_network_policies_must_both_allow() {
         istio_policy("a", &format!("{{rules: [{{{from}, to: [{{operation: {{methods: [GET]}}}}]}}]}}"));
     let deny = istio_policy("b", "{action: DENY, rules: [{to: [{operation: {paths: [/admin*]}}]}]}");
     let mut book = book(&[&allow, &deny, &to_web(GET_API)].map(String::as_str).concat());
-    let calls = |book: &Book| book.calls(&flow(FRONTEND, 8080), &Certificate::None);
+    let calls = |book: &Book| book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
     assert!(allows(&calls(&book), "GET /api") && !allows(&calls(&book), "GET /"));
-    assert_eq!(calls(&book).texts(), ["(GET *) and (not * /admin*, GET /api/**)"]);
+    assert_eq!(calls(&book).describe(), ["(GET *) and (not * /admin*, GET /api/**)"]);
     put(&mut book, &to_web("{action: Allow}"));
     let calls = calls(&book);
     assert!(allows(&calls, "GET /") && !allows(&calls, "GET /admin/x") && !allows(&calls, "POST /"));
@@ -253,13 +259,13 @@ fn istio_only_conditions_are_left_to_istios_proxy() {
     };
     for (action, expected) in [("ALLOW", [true, false]), ("DENY", [true, false])] {
         let book = book("istio", action);
-        let calls = book.calls(&flow(FRONTEND, 8080), &Certificate::None);
+        let calls = book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
         let found = [true, false]
-            .map(|by_istio| calls.judge(&Call { by_istio, ..call("GET /") }).0 == Verdict::Allow);
+            .map(|by_istio| calls.evaluate(&ProxyRequest { by_istio, ..call("GET /") }).0 == Verdict::Allow);
         assert_eq!(found, expected, "{action}");
     }
-    let is_closed = |remark: &Remark| matches!(remark, Remark::Closed { rules: 1, .. });
-    let closed = |book: &Book| book.remarks().iter().any(is_closed);
+    let is_closed = |remark: &PolicyWarning| matches!(remark, PolicyWarning::FailsClosed { rules: 1, .. });
+    let closed = |book: &Book| book.warnings().iter().any(is_closed);
     assert!(closed(&book("envoy", "ALLOW")) && !closed(&book("istio", "ALLOW")));
 }
 
@@ -281,7 +287,7 @@ fn clients_cannot_bypass_a_waypoint() {
     let refused = tunnel(&book, FRONTEND);
     assert_eq!((refused.verdict, refused.decisive.unwrap().policy.kind), (Verdict::Deny, Kind::Waypoint));
     // The waypoint checks the requests that it forwards.
-    let calls = book.calls(&flow(FRONTEND, 8080), &Certificate::None);
+    let calls = book.request_rules(&flow(FRONTEND, 8080), &Certificate::None);
     assert!(allows(&calls, "GET /api") && !allows(&calls, "GET /"));
     // Without HTTP rules, the tunnel port is treated like any other port.
     put(&mut book, &to_web("{action: Allow}"));
@@ -399,31 +405,31 @@ fn service_address_resolves_to_one_backend_per_class() {
     let head = "apiVersion: v1\nkind: Service\nmetadata: {name: web, namespace: shop}";
     let mut book = book(&to_web(GET_API));
     let address = |text: &str| text.parse::<SocketAddr>().unwrap();
-    assert_eq!(book.behind(address("10.96.0.7:80")), None);
+    assert_eq!(book.service_backends(address("10.96.0.7:80")), None);
     put(&mut book, &format!("{head}\nspec: {spec}\n"));
-    assert_eq!(book.behind(address("10.96.0.7:80")), None, "the Service has no backends");
+    assert_eq!(book.service_backends(address("10.96.0.7:80")), None, "the Service has no backends");
     for (key, name, number) in [("web", "web", 1), ("web2", "web", 4), ("other", "other", 5)] {
         let at = format!("10.0.0.{number}");
         book.set_endpoint(&key, Some(pod(name, &at, &[(PROXY_LABEL, "envoy"), ("tier", "web")])));
     }
-    let behind = book.behind(address("10.96.0.7:80")).unwrap();
+    let behind = book.service_backends(address("10.96.0.7:80")).unwrap();
     assert_eq!(behind.len(), 2, "the policies distinguish two classes: {behind:?}");
     assert!(behind.iter().all(|server| server.port() == 8080) && behind.contains(&address("10.0.0.5:8080")));
-    assert_eq!(book.behind(address("10.96.0.7:81")), None);
+    assert_eq!(book.service_backends(address("10.96.0.7:81")), None);
 }
 
 #[test]
 fn changes_invalidate_cached_proxy_answers() {
     let mut book = book(&to_web(GET_API));
-    assert_eq!(book.take_touched(), Touched::All);
-    assert!(book.take_touched().is_empty());
+    assert_eq!(book.take_invalidation(), CacheInvalidation::All);
+    assert!(book.take_invalidation().is_empty());
     put(&mut book, &to_web(GET_API));
-    assert!(book.take_touched().is_empty(), "the policy is unchanged");
+    assert!(book.take_invalidation().is_empty(), "the policy is unchanged");
     let moved = pod("frontend", GATEWAY, &[]);
     book.set_endpoint(&"frontend", Some(moved.clone()));
     book.set_endpoint(&"frontend", Some(moved));
     let both: Vec<IpAddr> = [FRONTEND, GATEWAY].map(|address| address.parse().unwrap()).into();
-    assert_eq!(book.take_touched(), Touched::Addresses(both.into_iter().collect()));
+    assert_eq!(book.take_invalidation(), CacheInvalidation::Addresses(both.into_iter().collect()));
     // Changing only an HTTP condition leaves the kernel's rules unchanged, but invalidates all cached answers.
     let post = GET_API.replace("GET", "POST");
     for object in parse("test.yaml", &to_web(&post)).unwrap() {
@@ -431,5 +437,5 @@ fn changes_invalidate_cached_proxy_answers() {
         book.put(object.kind(), &object.name(), Some(Arc::new(object)));
     }
     assert!(book.settle().is_empty());
-    assert_eq!(book.take_touched(), Touched::All);
+    assert_eq!(book.take_invalidation(), CacheInvalidation::All);
 }

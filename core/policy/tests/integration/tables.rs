@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Direction, Judgement, NodeName, Stage};
+use tartan_model::{Direction, NodeName, Stage, StageVerdict};
 use tartan_objects::endpoint::selectable;
 use tartan_objects::object::PolicyObject;
 use tartan_oracle::reference::{self, Cluster, Flow};
 use tartan_policy::form::{Endpoint, NamedPort};
 use tartan_policy::{
-    Changes, HostIdentity, Identity, IdentityId, JudgedRange, PeerSetId, PeerTier, PortClass, Rulebook,
+    Changes, HostIdentity, Identity, IdentityId, PeerSetId, PeerTier, PortClass, RangeVerdict, Rulebook,
     explain, host_endpoint,
 };
 
@@ -33,7 +33,7 @@ pub(crate) struct Tables {
     hosts: BTreeMap<EndpointKey, (Vec<IpAddr>, Vec<HostIdentity>)>,
     identities: BTreeMap<IdentityId, Identity>,
     peer_sets: BTreeMap<PeerSetId, PeerSet>,
-    members: BTreeMap<(PeerSetId, IpAddr), Judgement>,
+    members: BTreeMap<(PeerSetId, IpAddr), StageVerdict>,
     address_sets: BTreeMap<u64, Arc<[(IpAddr, IpAddr)]>>,
 }
 
@@ -42,8 +42,8 @@ struct PeerSet {
     direction: Direction,
     by_packet: bool,
     is_logged: bool,
-    ranges: Vec<JudgedRange>,
-    otherwise: Judgement,
+    ranges: Vec<RangeVerdict>,
+    otherwise: StageVerdict,
     tiers: Vec<PeerTier>,
 }
 
@@ -51,7 +51,7 @@ impl Tables {
     /// Builds the tables from the engine's complete state.
     pub(crate) fn of(book: &Book) -> Tables {
         let mut tables = Tables::default();
-        tables.apply_changes(book, &book.engine().everything());
+        tables.apply_changes(book, &book.engine().all_as_changes());
         tables
     }
 
@@ -105,7 +105,7 @@ impl Tables {
             put(&mut self.address_sets, *id, engine.address_set(*id).cloned());
         }
         for (id, address) in &changes.peer_set_entries {
-            put(&mut self.members, (*id, *address), engine.member(*id, *address));
+            put(&mut self.members, (*id, *address), engine.peer_set_entry(*id, *address));
         }
     }
 
@@ -121,7 +121,7 @@ impl Tables {
         let local = self.local_identities.get(&(mine, direction));
         assert!(local.is_none() || remote.is_none(), "{mine} is both local and remote");
         let allows =
-            |id| self.evaluate_identity(id, direction, Stage::Local, other, flow) == Judgement::Allow;
+            |id| self.evaluate_identity(id, direction, Stage::Local, other, flow) == StageVerdict::Allow;
         let mut hosts = self.hosts.values().filter(|(addresses, _)| addresses.contains(&mine));
         local.or(remote).copied().is_none_or(allows)
             && hosts.all(|(_, identities)| self.host_allows(identities, direction, mine, other, flow))
@@ -142,9 +142,9 @@ impl Tables {
             let own = host.own.iter().find(|(first, last, _)| is_within((*first, *last), mine));
             let id = own.map_or(host.otherwise, |(_, _, id)| *id);
             match self.evaluate_identity(id, direction, stage, other, flow) {
-                Judgement::Allow => return true,
-                Judgement::Deny => return false,
-                Judgement::Undecided => assert_ne!(stage, Stage::Local),
+                StageVerdict::Allow => return true,
+                StageVerdict::Deny => return false,
+                StageVerdict::Undecided => assert_ne!(stage, Stage::Local),
             }
         }
         panic!("the local stage always decides for a host endpoint");
@@ -157,11 +157,11 @@ impl Tables {
         stage: Stage,
         other: IpAddr,
         flow: &Flow,
-    ) -> Judgement {
+    ) -> StageVerdict {
         let identity = self.identities.get(&id).unwrap();
         assert_eq!((identity.direction, identity.stage), (direction, stage));
         if identity.is_remote && !self.local_addresses.values().flatten().any(|address| *address == other) {
-            return Judgement::Allow;
+            return StageVerdict::Allow;
         }
         let fits = |class: &&PortClass| {
             class.protocol == flow.protocol
@@ -178,7 +178,7 @@ impl Tables {
     }
 
     /// Returns a peer set's verdict for an address that has no entry of its own.
-    fn evaluate_peer_set(&self, set: &PeerSet, address: IpAddr) -> Judgement {
+    fn evaluate_peer_set(&self, set: &PeerSet, address: IpAddr) -> StageVerdict {
         assert!(set.ranges.is_empty() || set.tiers.is_empty());
         let is_in = |id: &u64| {
             let ranges = self.address_sets.get(id).unwrap();
@@ -212,7 +212,7 @@ fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
 fn endpoint(pod: &reference::Pod, node: Option<&NodeName>) -> Endpoint {
     let ports = pod.ports.iter().map(|port| NamedPort {
         name: port.name.clone(),
-        protocol: reference::number_of(port.protocol),
+        protocol: reference::protocol_number(port.protocol),
         port: port.number,
     });
     Endpoint {

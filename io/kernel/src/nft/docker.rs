@@ -39,7 +39,7 @@ impl UserChains {
         for (has_rule, family) in chains.0.iter_mut().zip(Family::ALL) {
             let named = Attributes::default().text(NFTA_CHAIN_TABLE, TABLE).text(NFTA_CHAIN_NAME, CHAIN);
             if nft.exists(NFT_MSG_GETCHAIN, foreign::nfproto_of(family), &named)? {
-                *has_rule = Some(accepts(nft, family)?);
+                *has_rule = Some(rule_exists(nft, family)?);
             }
         }
         Ok(chains)
@@ -104,7 +104,7 @@ pub(super) fn drop_by_default(nft: &mut Nftables, family: Family) -> Result<(), 
 ///
 /// # Errors
 /// Fails if nftables cannot be read.
-pub(crate) fn accepts(nft: &mut Nftables, family: Family) -> Result<bool, KernelError> {
+pub(crate) fn rule_exists(nft: &mut Nftables, family: Family) -> Result<bool, KernelError> {
     Ok(!handles(nft, family)?.is_empty())
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn remove(nft: &mut Nftables, family: Family) -> Result<(), Refused> 
 }
 
 /// Returns a description of the rule's location, for messages to the user.
-pub(crate) fn place(family: Family) -> String {
+pub(crate) fn describe_rule(family: Family) -> String {
     let family = if family == Family::Ipv4 { "ip" } else { "ip6" };
     format!("rule in chain {CHAIN} of table {family} {TABLE}")
 }

@@ -133,7 +133,7 @@ fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
 pub(super) fn decode_counter(element: &[u8]) -> Option<(IfName, u64, u64)> {
     let key = wire::find(wire::find(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
     let counter = wire::find(wire::find(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
-    let number = |kind| wire::find(counter, kind).and_then(wire::long);
+    let number = |kind| wire::find(counter, kind).and_then(wire::be_u64);
     Some((if_name(key)?, number(NFTA_COUNTER_PACKETS)?, number(NFTA_COUNTER_BYTES)?))
 }
 

@@ -11,7 +11,7 @@ use tartan_dataplane::{Notice, Row};
 use super::uapi::*;
 use super::{docker, elements, policy, socket};
 use crate::KernelError;
-use crate::rtnl::{self, DATAGRAM, Messages};
+use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
 
 /// Size of the receive buffer, in which notifications wait until they are read.
 const RECEIVE_BUFFER_SIZE: usize = 4 << 20;
@@ -25,7 +25,7 @@ pub(crate) struct Listener {
 
 /// A summary of the notifications received since the last read.
 #[derive(Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct Changes {
     /// Set elements that were added to or removed from the `tartan` tables.
     pub(crate) rows: Vec<Notice>,
     /// The ruleset must be read again: notifications were lost, or another process changed Tartan's tables, chains,
@@ -40,7 +40,7 @@ pub(crate) struct Heard {
 
 /// The netlink port IDs of Tartan's own sockets. Changes made through these sockets do not make the tables stale.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ports {
+pub(crate) struct OwnPortIds {
     pub(crate) ruleset: u32,
     pub(crate) policy: u32,
 }
@@ -51,13 +51,13 @@ impl Listener {
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
             .map_err(|e| KernelError::Socket(e.into()))?;
         socket.add_membership(NFNLGRP_NFTABLES).map_err(KernelError::Socket)?;
-        Ok(Listener { socket, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Listener { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Reads all pending notifications. Changes to tables, chains, rules and sets that came from `ports` are not
     /// reported as stale.
-    pub(crate) fn drain(&mut self, ports: Ports) -> Heard {
-        let mut changes = Heard::default();
+    pub(crate) fn drain(&mut self, ports: OwnPortIds) -> Changes {
+        let mut changes = Changes::default();
         loop {
             match rtnl::receive(&self.socket, &mut self.buffer, libc::MSG_DONTWAIT) {
                 Ok(()) => {
@@ -82,7 +82,7 @@ impl AsFd for Listener {
     }
 }
 
-fn handle_message(message: &rtnl::Message<'_>, ports: Ports, changes: &mut Heard) {
+fn handle_message(message: &rtnl::Message<'_>, ports: OwnPortIds, changes: &mut Changes) {
     changes.foreign |= is_foreign(message);
     changes.stale |= docker::affects_docker_chains(message) && message.port() != ports.ruleset;
     let (Some((kind, family)), Some(body)) = (socket::kind_and_family(message), socket::body(message)) else {

@@ -20,13 +20,13 @@ mod write;
 
 use std::collections::BTreeSet;
 
-use tartan_dataplane::policy::{Direction, Epoch, Judge, PolicyRow, TABLE};
+use tartan_dataplane::policy::{Direction, Epoch, PolicyRow, PolicyTable, TABLE};
 use tartan_dataplane::{Connection, Notice, Step, StepError};
 
 use super::ruleset::{OWNED, is_table_conflict, read_error, table_error};
 use super::socket::Nftables;
 use super::uapi::NFTA_TABLE_NAME;
-use crate::conntrack::{Connections, Flow, Marks};
+use crate::conntrack::{Conntrack, Flow, MarkFilter};
 use crate::wire;
 use crate::{KernelError, Refused, TcpConnection};
 pub(crate) use layout::{LOG_GROUP, log_prefix};
@@ -41,7 +41,7 @@ const MAX_ATTEMPTS: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Policy {
     nft: Nftables,
-    connections: Connections,
+    connections: Conntrack,
     /// The table flags in use: [`OWNED`], or 0 if the kernel does not support ownership.
     flags: u32,
     /// The cached state of the table, or `None` if the table has not been read yet.
@@ -62,9 +62,9 @@ struct TableState {
 /// The result of applying steps to the policy table.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    pub(crate) answers: Vec<Result<(), StepError>>,
+    pub(crate) results: Vec<Result<(), StepError>>,
     /// The row changes that the kernel committed.
-    pub(crate) told: Vec<Notice>,
+    pub(crate) notices: Vec<Notice>,
     /// True if the table may differ from what the steps requested, so it must be read again.
     pub(crate) is_stale: bool,
 }
@@ -80,19 +80,19 @@ impl Policy {
     pub(crate) fn open() -> Result<Policy, KernelError> {
         Ok(Policy {
             nft: Nftables::open()?,
-            connections: Connections::open()?,
+            connections: Conntrack::open()?,
             flags: OWNED,
             state: None,
             has_written: false,
         })
     }
 
-    pub(crate) fn own_no_tables(&mut self) {
+    pub(crate) fn disable_ownership(&mut self) {
         self.flags = 0;
     }
 
     /// Returns the netlink port ID that notifications about this socket's own changes carry.
-    pub(crate) fn port(&self) -> u32 {
+    pub(crate) fn port_id(&self) -> u32 {
         self.nft.port_id()
     }
 
@@ -108,8 +108,8 @@ impl Policy {
         let is_owned =
             found.flags == self.flags && (self.flags == 0 || found.owner == Some(self.nft.port_id()));
         let intact = self.has_written && is_owned && !found.is_damaged;
-        let table = Judge { intact, epoch: found.epoch.unwrap_or(Epoch::LAST), stages: found.stages };
-        Ok([PolicyRow::Judge(table)].into_iter().chain(found.rows).collect())
+        let table = PolicyTable { intact, epoch: found.epoch.unwrap_or(Epoch::LAST), stages: found.stages };
+        Ok([PolicyRow::Table(table)].into_iter().chain(found.rows).collect())
     }
 
     /// Returns the number of packets denied per direction since the table was created. Packets that were dropped
@@ -141,8 +141,8 @@ impl Policy {
     ///
     /// # Errors
     /// Fails if the conntrack table cannot be dumped, or if an entry cannot be deleted.
-    pub(crate) fn forget(&mut self, predicate: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
-        self.connections.forget(predicate)
+    pub(crate) fn delete_connections(&mut self, predicate: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
+        self.connections.delete_matching(predicate)
     }
 
     fn read_table(&mut self) -> Result<Option<TableContents>, KernelError> {
@@ -167,11 +167,11 @@ impl Policy {
         match result {
             Ok(is_stale) => {
                 let told = changes.iter().map(RowChange::notice).collect();
-                Outcome { answers: vec![Ok(()); steps.len()], told, is_stale }
+                Outcome { results: vec![Ok(()); steps.len()], notices: told, is_stale }
             }
             Err(refused) => {
                 let answers = (0..steps.len()).map(|step| Err(step_error(step, steps, &refused))).collect();
-                Outcome { answers, told: Vec::new(), is_stale: true }
+                Outcome { results: answers, notices: Vec::new(), is_stale: true }
             }
         }
     }
@@ -202,14 +202,14 @@ impl Policy {
             Some(epoch) => epoch,
             None => previous_epoch(table.epoch),
         };
-        let with_old_epoch = PolicyRow::Judge(Judge { epoch, ..table.clone() });
+        let with_old_epoch = PolicyRow::Table(PolicyTable { epoch, ..table.clone() });
         let mut first = changes.to_vec();
         first
             .iter_mut()
             .filter(|change| change.table().is_some())
             .for_each(|change| change.new = Some(&with_old_epoch));
         let is_stale = self.transact(&first)?;
-        let new = PolicyRow::Judge(table.clone());
+        let new = PolicyRow::Table(table.clone());
         let advanced = self.transact(&[RowChange { new: Some(&new), old: Some(&with_old_epoch) }]);
         let of_table = |(_, refused): (Origin, Refused)| (Origin::Table, refused);
         advanced
@@ -343,10 +343,10 @@ impl Policy {
         let previous = self.state()?.epoch.filter(|_| self.has_written);
         let marks = match previous {
             Some(old) if old.is_upper() == epoch.is_upper() => return Ok(()),
-            Some(_) => Marks::HalfOf(epoch),
-            None => Marks::All,
+            Some(_) => MarkFilter::HalfOf(epoch),
+            None => MarkFilter::All,
         };
-        let count = self.connections.unmark(marks)?;
+        let count = self.connections.clear_marks(marks)?;
         tracing::debug!(count, "took old marks off connections");
         Ok(())
     }

@@ -72,7 +72,7 @@ impl Ruleset {
 
     /// Selects whether BPF programs or nftables chains guard routed pods and the node. The ruleset must then be
     /// rewritten.
-    pub(crate) fn leave_to_programs(&mut self, uses_bpf: bool) {
+    pub(crate) fn set_bpf_guards(&mut self, uses_bpf: bool) {
         self.uses_bpf = uses_bpf;
         self.rebuild_tables();
         self.written_fingerprint = None;
@@ -102,7 +102,7 @@ impl Ruleset {
     /// Docker sets that policy only if it enables IP forwarding itself (`setup_ip_forwarding.go`). `pending` lists the
     /// families for which the agent enabled forwarding first. Families that Docker does not filter yet are remembered,
     /// and the ruleset is reported as not intact once Docker starts to filter them.
-    pub(crate) fn settle_drops(&mut self, pending: BTreeSet<Family>) -> Vec<Family> {
+    pub(crate) fn apply_pending_drop_policies(&mut self, pending: BTreeSet<Family>) -> Vec<Family> {
         self.pending_drops = pending;
         let due = self.due_drops().unwrap_or_default();
         for family in &due {
@@ -127,12 +127,12 @@ impl Ruleset {
         Ok(due)
     }
 
-    pub(crate) fn own_no_tables(&mut self) {
+    pub(crate) fn disable_ownership(&mut self) {
         self.flags = 0;
     }
 
     /// Returns the netlink port ID that notifications about this socket's own changes carry.
-    pub(crate) fn port(&self) -> u32 {
+    pub(crate) fn port_id(&self) -> u32 {
         self.nft.port_id()
     }
 
@@ -202,7 +202,7 @@ impl Ruleset {
     ///
     /// # Errors
     /// Fails if nftables cannot be read.
-    pub(crate) fn foreign(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
+    pub(crate) fn foreign_chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
         foreign::read(&mut self.nft)
     }
 

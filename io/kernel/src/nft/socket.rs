@@ -9,7 +9,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::nftables::TableFamily;
 
 use super::uapi::*;
-use crate::rtnl::{self, DATAGRAM, Message, Messages, outcome};
+use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages, ack_result};
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused};
 
@@ -71,7 +71,7 @@ impl Nftables {
         setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
-        Ok(Nftables { socket, sequence: 0, buffer: Vec::with_capacity(DATAGRAM) })
+        Ok(Nftables { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }
 
     /// Returns the socket's netlink port ID. Notifications about changes made through this socket carry that ID.
@@ -103,7 +103,7 @@ impl Nftables {
                 if offset > batch.messages.len() + 1 {
                     continue;
                 }
-                match (offset.checked_sub(1), outcome(&message)) {
+                match (offset.checked_sub(1), ack_result(&message)) {
                     // The kernel rejected the begin marker, so it processed none of the messages.
                     (None, Err(reason)) => return Err(vec![(usize::MAX, reason)]),
                     (Some(position), Err(reason)) => refused.push((position, reason)),
@@ -177,7 +177,7 @@ impl Nftables {
                 return Ok(found);
             }
         }
-        Err(KernelError::Restless)
+        Err(KernelError::DumpInterrupted)
     }
 
     /// Returns true if the object that `attributes` name exists. `family` is an `NFPROTO_*` number.
@@ -218,10 +218,10 @@ impl Nftables {
     ) -> Result<Option<Vec<T>>, KernelError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, nftables_message_type(kind), flags, family, 0, attributes);
-        self.socket.send(&bytes, 0).map_err(KernelError::Talk)?;
+        self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         let (mut found, mut interrupted) = (Vec::new(), false);
         loop {
-            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Talk)?;
+            rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             for message in Messages(&self.buffer).filter(|message| message.sequence == self.sequence) {
                 interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if !matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
@@ -232,7 +232,7 @@ impl Nftables {
                     }
                     continue;
                 }
-                return match outcome(&message) {
+                return match ack_result(&message) {
                     Err(source) if source.errno == libc::EINTR => Ok(None),
                     Err(source) if source.errno != libc::ENOENT => {
                         Err(KernelError::Refused { action: "dump", object: "nftables".into(), source })

@@ -14,7 +14,7 @@ use crate::common::*;
 
 fn answer(scratch: &Scratch, before: &[Step], step: Step) -> Result<(), StepError> {
     let mut kernel = scratch.kernel();
-    done(&mut kernel, before);
+    apply_ok(&mut kernel, before);
     kernel.apply(&[step]).pop().unwrap()
 }
 
@@ -138,7 +138,7 @@ fn foreign_links_are_not_read_or_removed() {
     assert_eq!(host.foreign.len(), 3);
     for name in ["tt0123456789ab", "eth0"] {
         let link = Row::Link(Link { peer: None, ..veth(name, NetnsToken(1), "x") });
-        done(&mut kernel, &[remove(link)]);
+        apply_ok(&mut kernel, &[remove(link)]);
     }
     assert_eq!(kernel.read(&[]).unwrap(), host);
 }
@@ -148,13 +148,13 @@ fn foreign_routes_are_not_removed_or_replaced() {
     for dst in ["10.9.0.0/24", "fd09::/64"] {
         let node = Scratch::new();
         let mut kernel = node.kernel();
-        done(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
+        apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
         let ours = onto(dst, "tartan0");
         add_foreign(&mut node.rtnl(), &ours, 0);
         let found = rows(&mut kernel);
         let is_foreign = |row: &&Row| matches!(row, Row::Route(route) if route.is_foreign());
         assert_eq!((found.len(), found.iter().filter(is_foreign).count()), (2, 1), "the link, and the route");
-        done(&mut kernel, &[remove(Row::Route(ours.clone()))]);
+        apply_ok(&mut kernel, &[remove(Row::Route(ours.clone()))]);
         assert_eq!(count_routes(&mut node.rtnl(), &ours), 1, "the foreign route stays");
         assert_eq!(kernel.apply(&[create(Row::Route(ours.clone()))]), [Err(StepError::Exists)]);
     }
@@ -166,12 +166,12 @@ fn changing_an_ipv6_route_never_replaces_a_foreign_one() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let from = onto("fd09::/64", "tartan0");
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(bridge("tartan1")))]);
-    done(&mut kernel, &[create(Row::Route(from.clone()))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(bridge("tartan1")))]);
+    apply_ok(&mut kernel, &[create(Row::Route(from.clone()))]);
     add_foreign(&mut node.rtnl(), &onto("fd09::/64", "tartan1"), NLM_F_APPEND);
     let to = Row::Route(via("fd09::/64", "fd01::1", "tartan0"));
     assert_eq!(kernel.apply(&[change(&Row::Route(from.clone()), &to)]), [Err(StepError::Exists)]);
-    done(&mut kernel, &[remove(to)]);
+    apply_ok(&mut kernel, &[remove(to)]);
     assert_eq!(count_routes(&mut node.rtnl(), &from), 1);
     assert!(kernel.read_routes().unwrap().is_empty());
 }

@@ -52,7 +52,7 @@ impl Drop for Scratch {
 }
 
 /// Runs a command in a namespace, asserts that it succeeds, and returns its standard output.
-pub(crate) fn on(scratch: &Scratch, command: &[&str]) -> String {
+pub(crate) fn run_in_netns(scratch: &Scratch, command: &[&str]) -> String {
     let output = std::process::Command::new("ip")
         .args(["netns", "exec", &scratch.name])
         .args(command)
@@ -151,7 +151,7 @@ pub(crate) fn change(from: &Row, to: &Row) -> Step {
 }
 
 /// Applies steps and asserts that all of them succeed.
-pub(crate) fn done(kernel: &mut Kernel, steps: &[Step]) {
+pub(crate) fn apply_ok(kernel: &mut Kernel, steps: &[Step]) {
     for (step, answer) in steps.iter().zip(kernel.apply(steps)) {
         assert_eq!(answer, Ok(()), "{step}");
     }
@@ -162,7 +162,7 @@ pub(crate) fn rows(kernel: &mut Kernel) -> Vec<Row> {
 }
 
 /// Returns a row as the kernel reports it, which is without a veth link's peer.
-pub(crate) fn seen(row: &Row) -> Row {
+pub(crate) fn as_read_back(row: &Row) -> Row {
     match row {
         Row::Link(link) => Row::Link(Link { peer: None, ..link.clone() }),
         other => other.clone(),
@@ -170,7 +170,7 @@ pub(crate) fn seen(row: &Row) -> Row {
 }
 
 /// Polls the pending events, applies them to `host`, and returns them.
-pub(crate) fn follow(kernel: &mut Kernel, host: &mut KernelState) -> tartan_kernel::KernelEvents {
+pub(crate) fn apply_events(kernel: &mut Kernel, host: &mut KernelState) -> tartan_kernel::KernelEvents {
     let notices = kernel.poll_events();
     for notice in notices.rows.clone() {
         host.observe(notice);

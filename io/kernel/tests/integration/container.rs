@@ -41,10 +41,10 @@ fn sysctls_are_written_through_a_host_mount() {
         let is_read_only = matches!(refused.as_slice(), [Err(StepError::Kernel { errno: libc::EROFS, .. })]);
         assert!(is_read_only, "{refused:?}");
         kernel.use_sysctls_below(folder.path().to_owned());
-        done(&mut kernel, &[create(row.clone())]);
+        apply_ok(&mut kernel, &[create(row.clone())]);
         assert_eq!(kernel.read_sysctl(&SysctlKey::Ipv4Forward), Some(row));
     };
     thread::scope(|scope| scope.spawn(in_container).join().unwrap());
-    assert_eq!(on(&node, &["cat", FORWARD]), "1\n");
+    assert_eq!(run_in_netns(&node, &["cat", FORWARD]), "1\n");
     assert_eq!(fs::read_to_string(FORWARD).unwrap(), before, "the test's own namespace is unchanged");
 }

@@ -2,7 +2,7 @@
 //! `iptables-nft` creates and lists the chain.
 
 use tartan_dataplane::{Parts, Row, Ruleset, obstacles};
-use tartan_kernel::{Kernel, Pins, Remains, netns};
+use tartan_kernel::{Kernel, Leftovers, Pins, netns};
 
 use crate::common::*;
 
@@ -25,26 +25,26 @@ fn repair(kernel: &mut Kernel, what: &str) {
     assert!(kernel.poll_events().ruleset_stale, "no notification for {what}");
     let damaged = found(kernel);
     assert_ne!(damaged, ruleset(), "{what} was not detected");
-    done(kernel, &[change(&damaged, &ruleset())]);
+    apply_ok(kernel, &[change(&damaged, &ruleset())]);
     kernel.poll_events();
     assert_eq!(found(kernel), ruleset(), "{what} was not repaired");
 }
 
 fn has_marks(scratch: &Scratch) -> bool {
-    on(scratch, &["nft", "list", "table", "inet", "tartan"]).contains("chain passing {")
+    run_in_netns(scratch, &["nft", "list", "table", "inet", "tartan"]).contains("chain passing {")
 }
 
 #[test]
 fn docker_user_rule_is_added_once_and_restored() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    done(&mut kernel, &[create(ruleset())]);
+    apply_ok(&mut kernel, &[create(ruleset())]);
     kernel.poll_events();
     assert!(!has_marks(&scratch));
     for (program, pods) in PROGRAMS {
         let run = |words: &str| {
             let command: Vec<&str> = [program].into_iter().chain(words.split(' ')).collect();
-            on(&scratch, &command)
+            run_in_netns(&scratch, &command)
         };
         let rules = || run("-S DOCKER-USER").lines().skip(1).map(str::to_owned).collect::<Vec<_>>();
         let drops = |kernel: &mut Kernel| {
@@ -76,10 +76,10 @@ fn docker_user_rule_is_added_once_and_restored() {
     drop(kernel);
     let mut next = scratch.kernel();
     let damaged = found(&mut next);
-    done(&mut next, &[change(&damaged, &ruleset())]);
-    let count = |program: &str| on(&scratch, &[program, "-S", "DOCKER-USER"]).matches(RULE).count();
+    apply_ok(&mut next, &[change(&damaged, &ruleset())]);
+    let count = |program: &str| run_in_netns(&scratch, &[program, "-S", "DOCKER-USER"]).matches(RULE).count();
     assert_eq!(PROGRAMS.map(|(program, _)| count(program)), [1, 1]);
-    done(&mut next, &[remove(ruleset())]);
+    apply_ok(&mut next, &[remove(ruleset())]);
     assert_eq!(PROGRAMS.map(|(program, _)| count(program)), [0, 0]);
 }
 
@@ -87,11 +87,11 @@ fn docker_user_rule_is_added_once_and_restored() {
 fn marking_chain_is_removed_with_docker_chain() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    on(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
-    done(&mut kernel, &[create(ruleset())]);
+    run_in_netns(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
+    apply_ok(&mut kernel, &[create(ruleset())]);
     assert!(has_marks(&scratch));
     kernel.poll_events();
-    on(&scratch, &["nft", "delete", "table", "ip", "filter"]);
+    run_in_netns(&scratch, &["nft", "delete", "table", "ip", "filter"]);
     repair(&mut kernel, "a deleted chain");
     assert!(!has_marks(&scratch));
 }
@@ -100,14 +100,14 @@ fn marking_chain_is_removed_with_docker_chain() {
 #[test]
 fn uninstall_removes_the_rule() {
     let (scratch, folder) = (Scratch::new(), tempfile::tempdir().unwrap());
-    on(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
-    done(&mut scratch.kernel(), &[create(ruleset())]);
+    run_in_netns(&scratch, &["iptables-nft", "-N", "DOCKER-USER"]);
+    apply_ok(&mut scratch.kernel(), &[create(ruleset())]);
     let pins = || Pins::new(folder.path(), None);
-    let mut remains = netns::run_in(scratch.fd(), || Remains::open(pins())).unwrap().unwrap();
+    let mut remains = netns::run_in(scratch.fd(), || Leftovers::open(pins())).unwrap().unwrap();
     let all = remains.find().unwrap();
     let names: Vec<String> = all.iter().map(ToString::to_string).collect();
     assert!(names.contains(&"rule in chain DOCKER-USER of table ip filter".to_owned()), "{names:?}");
-    assert!(remains.take_away(&all).iter().all(Result::is_ok));
+    assert!(remains.remove(&all).iter().all(Result::is_ok));
     assert_eq!(remains.find().unwrap(), []);
-    assert_eq!(on(&scratch, &["iptables-nft", "-S", "DOCKER-USER"]), "-N DOCKER-USER\n");
+    assert_eq!(run_in_netns(&scratch, &["iptables-nft", "-S", "DOCKER-USER"]), "-N DOCKER-USER\n");
 }

@@ -51,13 +51,13 @@ fn only_replies_with_the_own_id_are_received() {
         let local: IpAddr = local.parse().unwrap();
         let family = Family::of(local);
         ours.send(local, local, &request(family, 0x1234, 100)).unwrap();
-        let replies = wait_for(|| ours.answers(), |replies| !replies.is_empty());
+        let replies = wait_for(|| ours.replies(), |replies| !replies.is_empty());
         assert_eq!(replies.len(), 1, "{local}");
         assert_eq!((replies[0].0, replies[0].1.from), (family, local));
         assert_eq!(replies[0].1.message[..8][4..], [0x12, 0x34, 0, 7]);
         assert!(replies[0].1.message.len() <= 128);
         // The sockets with the other identifier receive the request but not the reply.
-        assert_eq!((other.answers().len(), other.requests().len()), (0, 1));
+        assert_eq!((other.replies().len(), other.requests().len()), (0, 1));
         ours.requests();
         // Oversized messages are not fragmented. The loopback MTU is 65536.
         let large = ours.send(local, local, &request(family, 0x1234, 65_520));
@@ -74,10 +74,10 @@ fn request_is_sent_through_the_given_device() {
     for local in ["127.0.0.1", "::1"] {
         let local: IpAddr = local.parse().unwrap();
         let message = request(Family::of(local), 0x1234, 100);
-        ours.send_by(&loopback, local, local, &message).unwrap();
-        let replies = wait_for(|| ours.answers(), |replies| !replies.is_empty());
+        ours.send_via(&loopback, local, local, &message).unwrap();
+        let replies = wait_for(|| ours.replies(), |replies| !replies.is_empty());
         assert_eq!(replies.len(), 1, "{local}");
-        let refused = ours.send_by(&absent, local, local, &message);
+        let refused = ours.send_via(&absent, local, local, &message);
         assert_eq!(refused.unwrap_err().raw_os_error(), Some(libc::ENODEV), "{local}");
     }
 }

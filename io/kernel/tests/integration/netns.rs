@@ -62,7 +62,7 @@ fn unmarked_links_addresses_and_routes_can_be_configured() {
     there.set_mac(&bridge, own.parse().unwrap()).unwrap();
     there.set_master(&port, &bridge).unwrap();
     there.set_mac(&port, "02:00:00:00:00:01".parse().unwrap()).unwrap();
-    let shown = on(&wire, &["ip", "-brief", "link", "show", "br0"]);
+    let shown = run_in_netns(&wire, &["ip", "-brief", "link", "show", "br0"]);
     assert!(shown.contains(own), "the bridge keeps its MAC address although a port has a lower one: {shown}");
     there.set_mtu(&port, 1400.try_into().unwrap()).unwrap();
     there.set_up(&port).unwrap();
@@ -85,13 +85,13 @@ fn moved_and_renamed_veth_is_found_by_mac_address() {
     let (node, pod) = (Scratch::new(), Scratch::new());
     let mut kernel = node.kernel();
     let token = kernel.adopt(node.clone_fd());
-    done(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "td0123456789abc")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "td0123456789abc")))]);
     let find = |mac: &str| Kernel::interface_with_mac(pod.fd(), mac.parse().unwrap()).unwrap();
     assert_eq!(find("02:00:00:00:00:99"), None);
     let name = pod.name.as_str();
-    on(&node, &["ip", "link", "set", "td0123456789abc", "netns", name, "name", "eth0"]);
+    run_in_netns(&node, &["ip", "link", "set", "td0123456789abc", "netns", name, "name", "eth0"]);
     // This bridge has the same MAC address as the veth, as if it had inherited the address from a port.
-    on(&pod, &["ip", "link", "add", "br0", "address", "02:00:00:00:00:99", "type", "bridge"]);
+    run_in_netns(&pod, &["ip", "link", "add", "br0", "address", "02:00:00:00:00:99", "type", "bridge"]);
     assert_eq!(find("02:00:00:00:00:99"), Some(ifname("eth0")));
     assert_eq!(find("02:00:00:00:00:98"), None);
 }

@@ -39,8 +39,8 @@ fn node() -> (Scratch, Scratch, Kernel, Rtnl) {
     for (link, own) in
         [("tartan0", ["10.1.0.1/24", "fd01::1/64"]), ("tartan1", ["10.2.0.1/24", "fd02::1/64"])]
     {
-        done(&mut kernel, &[create(Row::Link(bridge(link)))]);
-        done(&mut kernel, &own.map(|own| create(address(link, own, Scope::Global))));
+        apply_ok(&mut kernel, &[create(Row::Link(bridge(link)))]);
+        apply_ok(&mut kernel, &own.map(|own| create(address(link, own, Scope::Global))));
     }
     (node, wire, kernel, rtnl)
 }
@@ -48,7 +48,7 @@ fn node() -> (Scratch, Scratch, Kernel, Rtnl) {
 /// Applies notifications as the reconciler does, reading the routes again if they are stale. Asserts that the result
 /// matches a full read.
 fn catch_up(kernel: &mut Kernel, observed: &mut KernelState) {
-    if follow(kernel, observed).routes_stale {
+    if apply_events(kernel, observed).routes_stale {
         observed.rows.retain(|row| !matches!(row, Row::Route(_)));
         observed.rows.extend(kernel.read_routes().unwrap());
     }
@@ -67,11 +67,11 @@ fn the_set_of_next_hops_changes_without_losing_the_route() {
         ];
         let mut observed = kernel.read(&[]).unwrap();
         let before = observed.clone();
-        done(&mut kernel, &[create(sets[0].clone())]);
-        assert!(!follow(&mut kernel, &mut observed).routes_stale);
+        apply_ok(&mut kernel, &[create(sets[0].clone())]);
+        assert!(!apply_events(&mut kernel, &mut observed).routes_stale);
         assert_eq!(observed.rows.get(&sets[0].key()), Some(&sets[0]));
         for (from, to) in sets.iter().zip(sets.iter().cycle().skip(1)) {
-            done(&mut kernel, &[change(from, to)]);
+            apply_ok(&mut kernel, &[change(from, to)]);
             let events = kernel.poll_events();
             assert!(!events.routes_stale, "{from} to {to}");
             for notice in events.rows {
@@ -83,8 +83,8 @@ fn the_set_of_next_hops_changes_without_losing_the_route() {
             assert_eq!(observed, kernel.read(&[]).unwrap());
         }
         for _ in ["there", "gone already"] {
-            done(&mut kernel, &[remove(sets[0].clone())]);
-            assert!(!follow(&mut kernel, &mut observed).routes_stale);
+            apply_ok(&mut kernel, &[remove(sets[0].clone())]);
+            assert!(!apply_events(&mut kernel, &mut observed).routes_stale);
             assert_eq!(observed, before);
             assert_eq!(kernel.read(&[]).unwrap(), before);
         }
@@ -98,7 +98,7 @@ fn kernel_model_loses_the_same_next_hops_as_the_kernel() {
         for is_removed in [false, true] {
             let (_node, _wire, mut kernel, _) = node();
             let routes = CASES.map(|(dst, [a, b, _])| multipath_route(dst, &[a, b], 3));
-            done(&mut kernel, &routes.map(create));
+            apply_ok(&mut kernel, &routes.map(create));
             let mut observed = kernel.read(&[]).unwrap();
             let mut model = observed.clone();
             for link in gone {
@@ -106,7 +106,7 @@ fn kernel_model_loses_the_same_next_hops_as_the_kernel() {
                 let down = Row::Link(tartan_dataplane::Link { up: false, ..bridge(link) });
                 let step = if is_removed { remove(from) } else { change(&from, &down) };
                 model.act(&step).unwrap();
-                done(&mut kernel, &[step]);
+                apply_ok(&mut kernel, &[step]);
                 catch_up(&mut kernel, &mut observed);
                 assert_eq!(observed, model, "{link} removed: {is_removed}");
             }
@@ -121,7 +121,7 @@ fn next_hops_survive_a_flap_of_a_foreign_link() {
     let (_node, _wire, mut kernel, mut rtnl) = node();
     let routes = CASES.map(|(dst, [a, _, c])| multipath_route(dst, &[a, c], 3));
     let steps: Vec<Step> = routes.iter().cloned().map(create).collect();
-    done(&mut kernel, &steps);
+    apply_ok(&mut kernel, &steps);
     let mut observed = kernel.read(&[]).unwrap();
     rtnl.set_down(&ifname("up0")).unwrap();
     catch_up(&mut kernel, &mut observed);

@@ -273,7 +273,7 @@ fn ruleset_round_trips_and_is_owned() {
 fn outside_changes_to_unowned_tables_are_detected_and_repaired() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    kernel.own_no_tables();
+    kernel.disable_table_ownership();
     let mut host = kernel.read(&[]).unwrap();
     let mut all: Vec<Row> = [vec![ruleset()], elements()].concat();
     all.sort_by_key(Row::key);
@@ -321,7 +321,7 @@ fn elements_survive_restart_even_if_tables_are_recreated() {
     let scratch = Scratch::new();
     for damage in ["", "add chain inet tartan mine", "add set arp tartan mine { type ifname; }"] {
         let mut kernel = scratch.kernel();
-        kernel.own_no_tables();
+        kernel.disable_table_ownership();
         let all: Vec<Row> = [vec![ruleset()], elements()].concat();
         assert!(kernel.apply(&create(&all)).iter().all(Result::is_ok));
         drop(kernel);

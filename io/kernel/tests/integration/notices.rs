@@ -35,14 +35,14 @@ fn applied_steps_are_reported_before_apply_returns() {
         let token = kernel.adopt(pod.clone_fd());
         let mut observed = kernel.read(&[]).unwrap();
         let created = node_and_pod_rows(token);
-        done(&mut kernel, &created.iter().cloned().map(create).collect::<Vec<_>>());
-        let notices = follow(&mut kernel, &mut observed);
+        apply_ok(&mut kernel, &created.iter().cloned().map(create).collect::<Vec<_>>());
+        let notices = apply_events(&mut kernel, &mut observed);
         assert!(!notices.lost && !notices.routes_stale && !notices.underlay);
         for row in &created {
-            assert_eq!(observed.rows.get(&row.key()), Some(&seen(row)), "{row}");
+            assert_eq!(observed.rows.get(&row.key()), Some(&as_read_back(row)), "{row}");
         }
-        done(&mut kernel, &created.iter().rev().cloned().map(remove).collect::<Vec<_>>());
-        assert!(!follow(&mut kernel, &mut observed).lost);
+        apply_ok(&mut kernel, &created.iter().rev().cloned().map(remove).collect::<Vec<_>>());
+        assert!(!apply_events(&mut kernel, &mut observed).lost);
         assert!(observed.rows.is_empty(), "{:?}", observed.rows);
     }
 }
@@ -53,10 +53,10 @@ fn only_foreign_changes_affect_the_underlay() {
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
     kernel.read(&[]).unwrap();
-    done(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
-    done(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
-    done(&mut kernel, &[create(address("tartan.1", "10.244.0.0/32", Scope::Global))]);
-    done(&mut kernel, &[create(Row::Route(onto("10.244.0.7/32", "tartan.1")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
+    apply_ok(&mut kernel, &[create(address("tartan.1", "10.244.0.0/32", Scope::Global))]);
+    apply_ok(&mut kernel, &[create(Row::Route(onto("10.244.0.7/32", "tartan.1")))]);
     assert!(!kernel.poll_events().underlay);
     let mut rtnl = node.rtnl();
     rtnl.add_veth(&ifname("up0"), 1500.try_into().unwrap(), &ifname("up1"), pod.fd()).unwrap();
@@ -86,19 +86,19 @@ fn source_removal_makes_routes_stale_and_link_down_reports_them() {
     let link = vxlan("tartan.1", 1, "192.0.2.1");
     let route = Route { source: Some("10.244.0.0".parse().unwrap()), ..onto("10.9.0.0/24", "tartan.1") };
     let source = address("tartan.1", "10.244.0.0/32", Scope::Global);
-    done(
+    apply_ok(
         &mut kernel,
         &[create(Row::Link(link.clone())), create(source.clone()), create(Row::Route(route.clone()))],
     );
     let mut observed = kernel.read(&[]).unwrap();
-    done(&mut kernel, &[remove(source.clone())]);
+    apply_ok(&mut kernel, &[remove(source.clone())]);
     assert!(kernel.poll_events().routes_stale);
     assert!(kernel.read_routes().unwrap().is_empty(), "the kernel deleted the route with its source");
-    done(&mut kernel, &[create(source), create(Row::Route(route))]);
-    assert!(!follow(&mut kernel, &mut observed).routes_stale);
+    apply_ok(&mut kernel, &[create(source), create(Row::Route(route))]);
+    assert!(!apply_events(&mut kernel, &mut observed).routes_stale);
     assert_eq!(kernel.read_routes().unwrap().len(), 1);
-    done(&mut kernel, &[change(&Row::Link(link.clone()), &Row::Link(Link { up: false, ..link }))]);
-    assert!(!follow(&mut kernel, &mut observed).routes_stale);
+    apply_ok(&mut kernel, &[change(&Row::Link(link.clone()), &Row::Link(Link { up: false, ..link }))]);
+    assert!(!apply_events(&mut kernel, &mut observed).routes_stale);
     assert_eq!(observed, kernel.read(&[]).unwrap());
     assert!(kernel.read_routes().unwrap().is_empty());
 }
@@ -109,8 +109,8 @@ fn source_removal_makes_routes_stale_and_link_down_reports_them() {
 fn route_dump_waits_for_source_removal_to_finish() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
-    done(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
-    on(&node, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
+    apply_ok(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
+    run_in_netns(&node, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
     let ipv4 = ("tartan.1", "10.244.0.0/32", "10.245.0.0/24", false);
     let ipv6 = ("lo", "fd00:10:244::/64", "fd00:10:245::/64", true);
     for (link, own, dst, stays) in [ipv4, ipv6] {
@@ -120,15 +120,15 @@ fn route_dump_waits_for_source_removal_to_finish() {
         let route = Row::Route(Route { source: Some(own_address.parse().unwrap()), ..without.clone() });
         let left: Vec<Row> = stays.then_some(Row::Route(without)).into_iter().collect();
         for _ in 0..100 {
-            done(&mut kernel, &[create(source.clone()), create(route.clone())]);
+            apply_ok(&mut kernel, &[create(source.clone()), create(route.clone())]);
             kernel.poll_events();
             assert_eq!(kernel.read_routes().unwrap(), std::slice::from_ref(&route));
             std::thread::scope(|scope| {
-                scope.spawn(|| on(&node, &["ip", "address", "del", own, "dev", link]));
+                scope.spawn(|| run_in_netns(&node, &["ip", "address", "del", own, "dev", link]));
                 while !kernel.poll_events().routes_stale {}
                 assert_eq!(kernel.read_routes().unwrap(), left);
             });
-            done(&mut kernel, &left.iter().cloned().map(remove).collect::<Vec<_>>());
+            apply_ok(&mut kernel, &left.iter().cloned().map(remove).collect::<Vec<_>>());
         }
     }
 }
@@ -144,7 +144,7 @@ fn adding_and_removing_a_pod_needs_no_full_read() {
         address("tartan.1", "10.244.0.0/32", Scope::Global),
         Row::Route(via("10.244.1.0/24", "10.244.1.0", "tartan.1")),
     ];
-    done(&mut kernel, &base.map(create));
+    apply_ok(&mut kernel, &base.map(create));
     let mut observed = kernel.read(&[]).unwrap();
     let before = observed.clone();
     let names = ["tt0123456789ab", "tt0123456789ac"];
@@ -157,20 +157,20 @@ fn adding_and_removing_a_pod_needs_no_full_read() {
             Row::Route(Route { source, ..onto(&format!("10.244.0.{}/32", number + 7), name) }),
             Row::Route(onto(&format!("fd00:10:244::{}/128", number + 7), name)),
         ];
-        done(&mut kernel, &[create(link)]);
-        done(&mut kernel, &rows.map(create));
-        assert_no_reread_needed(&follow(&mut kernel, &mut observed));
+        apply_ok(&mut kernel, &[create(link)]);
+        apply_ok(&mut kernel, &rows.map(create));
+        assert_no_reread_needed(&apply_events(&mut kernel, &mut observed));
         assert_eq!(observed, kernel.read(&[]).unwrap());
     }
     let ups = names.map(|name| observed.rows.link(&ifname(name)).unwrap().clone());
     let downs = ups.clone().map(|link| Link { up: false, ..link });
     for (up, down) in ups.into_iter().zip(downs.clone()) {
-        done(&mut kernel, &[change(&Row::Link(up), &Row::Link(down))]);
-        assert_no_reread_needed(&follow(&mut kernel, &mut observed));
+        apply_ok(&mut kernel, &[change(&Row::Link(up), &Row::Link(down))]);
+        assert_no_reread_needed(&apply_events(&mut kernel, &mut observed));
     }
     assert_eq!(observed, node.kernel().read(&[]).unwrap());
-    done(&mut kernel, &downs.map(|link| remove(Row::Link(link))));
-    assert_no_reread_needed(&follow(&mut kernel, &mut observed));
+    apply_ok(&mut kernel, &downs.map(|link| remove(Row::Link(link))));
+    assert_no_reread_needed(&apply_events(&mut kernel, &mut observed));
     assert_eq!(observed, before);
     assert_eq!(observed, kernel.read(&[]).unwrap());
 }
@@ -186,8 +186,8 @@ fn link_deleted_with_its_pod_namespace_is_reported() {
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
     let mut observed = kernel.read(&[]).unwrap();
-    done(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
+    apply_events(&mut kernel, &mut observed);
     assert!(!is_readable(&kernel, 0));
     kernel.release(token);
     assert!(kernel.netns(token).is_none());
@@ -195,7 +195,7 @@ fn link_deleted_with_its_pod_namespace_is_reported() {
     let end = Instant::now() + Duration::from_secs(20);
     while !observed.rows.is_empty() && Instant::now() < end {
         assert!(is_readable(&kernel, 20_000), "a notification arrives");
-        follow(&mut kernel, &mut observed);
+        apply_events(&mut kernel, &mut observed);
     }
     assert!(observed.rows.is_empty());
 }
@@ -207,9 +207,9 @@ fn port_that_leaves_its_bridge_is_not_reported_as_deleted() {
     let mut observed = kernel.read(&[]).unwrap();
     let port =
         Link { master: Some(ifname("tartan0")), hairpin_nat: true, ..vxlan("tartan.1", 1, "192.0.2.1") };
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(port.clone()))]);
-    done(&mut kernel, &[remove(Row::Link(bridge("tartan0")))]);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(port.clone()))]);
+    apply_ok(&mut kernel, &[remove(Row::Link(bridge("tartan0")))]);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed.rows.link(&port.name), Some(&Link { master: None, hairpin_nat: false, ..port }));
     assert_eq!(observed, kernel.read(&[]).unwrap());
 }
@@ -226,7 +226,7 @@ fn external_sysctl_changes_are_reported() {
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
     kernel.read(&[]).unwrap();
-    done(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(veth("tt0123456789ab", token, "eth0")))]);
     let mut rtnl = node.rtnl();
     rtnl.add_veth(&ifname("up0"), 1500.try_into().unwrap(), &ifname("up1"), pod.fd()).unwrap();
     let link = ifname("tt0123456789ab");
@@ -254,13 +254,13 @@ fn external_sysctl_changes_are_reported() {
         write(key, "1");
         assert!(is_readable(&kernel, 0), "{key:?}");
         let setting = Notice::Is(Row::Sysctl(Sysctl { key: key.clone(), value: 1 }));
-        assert!(sysctl_notices(follow(&mut kernel, &mut observed)).contains(&setting), "{key:?}");
+        assert!(sysctl_notices(apply_events(&mut kernel, &mut observed)).contains(&setting), "{key:?}");
         assert_eq!(observed, kernel.read(&keys).unwrap());
     }
     // A recreated link has new sysctl files, which must be watched like the old ones.
     rtnl.delete_link(&ifname("up0")).unwrap();
     rtnl.add_veth(&ifname("up0"), 1500.try_into().unwrap(), &ifname("up1"), pod.fd()).unwrap();
-    follow(&mut kernel, &mut observed);
+    apply_events(&mut kernel, &mut observed);
     let accept = keys.last().unwrap();
     write(accept, "2");
     let setting = Notice::Is(Row::Sysctl(Sysctl { key: accept.clone(), value: 2 }));

@@ -14,18 +14,18 @@ fn assert_round_trip(kernel: &mut Kernel, created: &[Row]) {
     let mut observed = kernel.read(&[]).unwrap();
     let before = observed.rows.clone();
     let create: Vec<Step> = created.iter().cloned().map(create).collect();
-    done(kernel, &create);
+    apply_ok(kernel, &create);
     let mut expected = before.clone();
-    expected.extend(created.iter().map(seen));
-    follow(kernel, &mut observed);
+    expected.extend(created.iter().map(as_read_back));
+    apply_events(kernel, &mut observed);
     assert_eq!(observed.rows, expected, "according to notifications");
     let read = kernel.read(&[]).unwrap();
     assert_eq!(read.rows, expected, "according to a full read");
     assert_eq!(observed, read);
     let remove: Vec<Step> = created.iter().rev().cloned().map(remove).collect();
     for round in ["removed", "removed again"] {
-        done(kernel, &remove);
-        follow(kernel, &mut observed);
+        apply_ok(kernel, &remove);
+        apply_events(kernel, &mut observed);
         assert_eq!(observed.rows, before, "{round}, according to notifications");
         assert_eq!(kernel.read(&[]).unwrap().rows, before, "{round}, according to a full read");
     }
@@ -53,7 +53,7 @@ fn rows_on_links_round_trip() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let devices = [vxlan("tartan.1", 1, "192.0.2.1"), vxlan("tart6.1", 1, "2001:db8::1")];
-    done(&mut kernel, &devices.map(|device| create(Row::Link(device))));
+    apply_ok(&mut kernel, &devices.map(|device| create(Row::Link(device))));
     let created = [
         qdisc("tartan.1", 125_000),
         qdisc("tart6.1", 5 << 30),
@@ -104,31 +104,31 @@ fn layer2_segment_rows_round_trip() {
     ];
     assert_round_trip(&mut kernel, &created);
 
-    done(&mut kernel, &created.clone().map(create));
+    apply_ok(&mut kernel, &created.clone().map(create));
     let mut observed = kernel.read(&[]).unwrap();
     let moved = port_mac("tartan0", "02:00:00:00:01:02", "tartan.2");
-    done(&mut kernel, &[change(&created[4], &moved)]);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &[change(&created[4], &moved)]);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed.rows.get(&moved.key()), Some(&moved));
-    let shown = on(&node, &["bridge", "fdb", "show", "br", "tartan0"]);
+    let shown = run_in_netns(&node, &["bridge", "fdb", "show", "br", "tartan0"]);
     assert!(shown.contains("02:00:00:00:01:02 dev tartan.2 master tartan0 static"), "{shown}");
     // A kernel without CONFIG_BRIDGE_IGMP_SNOOPING reports none of the multicast options.
-    let shown = on(&node, &["ip", "-d", "link", "show", "dev", "tartan0"]);
+    let shown = run_in_netns(&node, &["ip", "-d", "link", "show", "dev", "tartan0"]);
     let queries = ["mcast_startup_query_count 7 ", "mcast_startup_query_interval 500 "];
     let has_query_settings = queries.iter().all(|setting| shown.contains(setting));
     assert!(has_query_settings || !shown.contains("mcast_querier "), "{shown}");
 
     // If another process changes a port option, the next full read detects it and a change step restores it.
-    on(&node, &["bridge", "link", "set", "dev", "tartan.1", "isolated", "off"]);
+    run_in_netns(&node, &["bridge", "link", "set", "dev", "tartan.1", "isolated", "off"]);
     let read = kernel.read(&[]).unwrap();
     let found = read.rows.get(&created[1].key()).unwrap();
     assert_ne!(found, &created[1]);
-    done(&mut kernel, &[change(found, &created[1])]);
+    apply_ok(&mut kernel, &[change(found, &created[1])]);
     assert_eq!(kernel.read(&[]).unwrap().rows.get(&created[1].key()), Some(&created[1]));
 
     // The port is not in this bridge. The step must fail, or the kernel would add the entry to the port's actual
     // bridge.
-    done(&mut kernel, &[create(Row::Link(bridge("tartan1")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan1")))]);
     let elsewhere = port_mac("tartan1", "02:00:00:00:00:09", "tartan.1");
     assert_eq!(kernel.apply(&[create(elsewhere)]), [Err(StepError::NoLink)]);
 }
@@ -137,21 +137,21 @@ fn layer2_segment_rows_round_trip() {
 fn bandwidth_limit_replaces_a_foreign_qdisc() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
     let theirs = "tc qdisc add dev tartan0 root handle 1: tbf rate 1mbit burst 10kb limit 100kb";
-    on(&node, &theirs.split(' ').collect::<Vec<_>>());
+    run_in_netns(&node, &theirs.split(' ').collect::<Vec<_>>());
     let mut observed = kernel.read(&[]).unwrap();
     let ours = qdisc("tartan0", 125_000);
     assert_eq!(observed.rows.get(&ours.key()), None);
 
-    done(&mut kernel, &[create(ours.clone())]);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &[create(ours.clone())]);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed.rows.get(&ours.key()), Some(&ours));
-    let shown = on(&node, &["tc", "qdisc", "show", "dev", "tartan0"]);
+    let shown = run_in_netns(&node, &["tc", "qdisc", "show", "dev", "tartan0"]);
     assert!(shown.starts_with("qdisc tbf 7474: root ") && shown.contains(" rate 1Mbit "), "{shown}");
 
-    on(&node, &["tc", "qdisc", "del", "dev", "tartan0", "root"]);
-    follow(&mut kernel, &mut observed);
+    run_in_netns(&node, &["tc", "qdisc", "del", "dev", "tartan0", "root"]);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed.rows.get(&ours.key()), None);
     assert_eq!(observed, kernel.read(&[]).unwrap());
 }
@@ -161,31 +161,31 @@ fn bandwidth_limit_replaces_a_foreign_qdisc() {
 fn only_marked_loopback_addresses_are_owned() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
-    assert!(tartan_kernel::keeps_marks_of_addresses());
-    on(&node, &["ip", "address", "add", "10.9.9.9/32", "dev", "lo"]);
-    on(&node, &["ip", "-6", "address", "add", "fd09::9/128", "dev", "lo"]);
+    assert!(tartan_kernel::supports_address_protocol());
+    run_in_netns(&node, &["ip", "address", "add", "10.9.9.9/32", "dev", "lo"]);
+    run_in_netns(&node, &["ip", "-6", "address", "add", "fd09::9/128", "dev", "lo"]);
     let created =
         [address("lo", "10.244.0.0/32", Scope::Link), address("lo", "fd00:10:244::/128", Scope::Global)];
     assert_round_trip(&mut kernel, &created);
 
     let mut observed = kernel.read(&[]).unwrap();
     let create = created.clone().map(create);
-    done(&mut kernel, &create);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &create);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed.rows.len(), 2);
     // Tartan's own loopback addresses are never chosen for the uplink.
     let uplink = kernel.uplink(&UplinkChoice::Holding("10.244.0.0/16".parse().unwrap()), None, None).unwrap();
     assert!(!matches!(uplink, Ok(_) | Err(NoUplink::Unseen)), "{uplink:?}");
     // Once another process has re-added the addresses, Tartan no longer owns them and does not take them over.
     for own in ["10.244.0.0/32", "fd00:10:244::/128"] {
-        on(&node, &["ip", "address", "del", own, "dev", "lo"]);
-        on(&node, &["ip", "address", "add", own, "dev", "lo"]);
+        run_in_netns(&node, &["ip", "address", "del", own, "dev", "lo"]);
+        run_in_netns(&node, &["ip", "address", "add", own, "dev", "lo"]);
     }
-    follow(&mut kernel, &mut observed);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed, kernel.read(&[]).unwrap());
     assert!(observed.rows.is_empty(), "{:?}", observed.rows);
     assert_eq!(kernel.apply(&create), [Err(StepError::Exists), Err(StepError::Exists)]);
-    follow(&mut kernel, &mut observed);
+    apply_events(&mut kernel, &mut observed);
     assert!(observed.rows.is_empty(), "{:?}", observed.rows);
 }
 
@@ -194,7 +194,7 @@ fn a_link_changes_in_place() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let from = vxlan("tartan.1", 1, "192.0.2.1");
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(from.clone()))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0"))), create(Row::Link(from.clone()))]);
     let to = Link {
         mac: "02:00:00:00:00:07".parse().unwrap(),
         mtu: 1400.try_into().unwrap(),
@@ -206,7 +206,7 @@ fn a_link_changes_in_place() {
     };
     let (from, to) = (Row::Link(from), Row::Link(to));
     for (from, to) in [(&from, &to), (&to, &from)] {
-        done(&mut kernel, &[change(from, to)]);
+        apply_ok(&mut kernel, &[change(from, to)]);
         let read = kernel.read(&[]).unwrap();
         assert_eq!(read.rows.get(&to.key()), Some(to));
         assert!(kernel.poll_events().rows.is_empty(), "a full read discards pending notifications");
@@ -217,7 +217,7 @@ fn a_link_changes_in_place() {
 fn rows_on_links_change_in_place() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
-    done(
+    apply_ok(
         &mut kernel,
         &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1"))), create(Row::Link(bridge("tartan0")))],
     );
@@ -236,9 +236,9 @@ fn rows_on_links_change_in_place() {
         (Row::Route(blackhole("fd09:1::/64")), Row::Route(onto("fd09:1::/64", "tartan0"))),
     ];
     let mut observed = kernel.read(&[]).unwrap();
-    done(&mut kernel, &pairs.clone().map(|(from, _)| create(from)));
-    done(&mut kernel, &pairs.clone().map(|(from, to)| change(&from, &to)));
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &pairs.clone().map(|(from, _)| create(from)));
+    apply_ok(&mut kernel, &pairs.clone().map(|(from, to)| change(&from, &to)));
+    apply_events(&mut kernel, &mut observed);
     let read = kernel.read(&[]).unwrap();
     assert_eq!(observed, read);
     for (_, to) in &pairs {
@@ -252,7 +252,7 @@ fn pod_end_of_a_veth_is_configured_in_its_namespace() {
     let mut kernel = node.kernel();
     let token = kernel.adopt(pod.clone_fd());
     let from = veth("tt0123456789ab", token, "eth0");
-    done(&mut kernel, &[create(Row::Link(from.clone()))]);
+    apply_ok(&mut kernel, &[create(Row::Link(from.clone()))]);
     let mut inside = Kernel::open_in(pod.fd(), Marks::Pod(ifname("eth0"))).unwrap();
     let end = inside.read(&[]).unwrap().rows.link(&ifname("eth0")).cloned().unwrap();
     assert_eq!((end.mac, end.mtu), ("02:00:00:00:00:99".parse().unwrap(), from.mtu));
@@ -267,20 +267,20 @@ fn pod_end_of_a_veth_is_configured_in_its_namespace() {
         Row::Route(via("0.0.0.0/0", "169.254.1.1", "eth0")),
         Row::Route(via("::/0", "fe80::1", "eth0")),
     ];
-    done(&mut inside, &[change(&Row::Link(end), &up)]);
-    done(&mut inside, &created.clone().map(create));
+    apply_ok(&mut inside, &[change(&Row::Link(end), &up)]);
+    apply_ok(&mut inside, &created.clone().map(create));
     let read = rows(&mut inside);
     assert_eq!(read.len(), created.len() + 1, "{read:#?}");
     assert!(created.iter().chain([&up]).all(|row| read.contains(row)));
     let Row::Link(end) = &up else { unreachable!() };
     let usual = Row::Link(Link { gso_max_size: None, ..end.clone() });
-    done(&mut inside, &[change(&up, &usual)]);
+    apply_ok(&mut inside, &[change(&up, &usual)]);
     let mut observed = inside.read(&[]).unwrap();
     assert!(observed.rows.iter().any(|row| *row == usual));
     // The kernel's notification covers only the MTU change, not the change of `gso_max_size`.
     let small = Row::Link(Link { mtu: 1400.try_into().unwrap(), ..end.clone() });
-    done(&mut inside, &[change(&usual, &small)]);
-    follow(&mut inside, &mut observed);
+    apply_ok(&mut inside, &[change(&usual, &small)]);
+    apply_events(&mut inside, &mut observed);
     assert_eq!(observed.rows.get(&small.key()), Some(&small));
 }
 
@@ -291,7 +291,7 @@ fn a_bridge_keeps_its_mtu_whatever_its_ports_have() {
     let token = kernel.adopt(pod.clone_fd());
     let master = Link { mtu: 1500.try_into().unwrap(), ..bridge("tartan0") };
     let port = Link { master: Some(master.name.clone()), ..veth("tt0123456789ab", token, "eth0") };
-    done(&mut kernel, &[create(Row::Link(master.clone())), create(Row::Link(port))]);
+    apply_ok(&mut kernel, &[create(Row::Link(master.clone())), create(Row::Link(port))]);
     assert_eq!(kernel.read(&[]).unwrap().rows.link(&master.name), Some(&master));
 }
 
@@ -302,21 +302,21 @@ fn original_sysctl_values_are_saved() {
     let file = folder.path().join("sysctl.json");
     let mut kernel = node.kernel();
     kernel.save_settings_in(file.clone());
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
     let keys = [SysctlKey::AcceptRa(ifname("tartan0")), SysctlKey::Ipv4Forward, SysctlKey::Ipv6Forward];
     let before = kernel.read(&keys).unwrap();
     for (value, key) in [2, 1, 1].into_iter().zip(&keys) {
         let row = Row::Sysctl(Sysctl { key: key.clone(), value });
         let from = before.rows.get(&row.key()).unwrap().clone();
-        done(&mut kernel, &[change(&from, &row), change(&row, &row), remove(row.clone())]);
+        apply_ok(&mut kernel, &[change(&from, &row), change(&row, &row), remove(row.clone())]);
         assert_eq!(kernel.read(&keys).unwrap().rows.get(&row.key()), Some(&row));
     }
     // The value from the first read is saved, not the value that another process wrote later.
     let lo = |value| Row::Sysctl(Sysctl { key: SysctlKey::DisableIpv6(ifname("lo")), value });
     let Row::Sysctl(Sysctl { key, .. }) = lo(0) else { unreachable!() };
     assert_eq!(kernel.read_sysctl(&key), Some(lo(0)));
-    on(&node, &["sysctl", "-qw", "net.ipv6.conf.lo.disable_ipv6=1"]);
-    done(&mut kernel, &[change(&lo(1), &lo(0))]);
+    run_in_netns(&node, &["sysctl", "-qw", "net.ipv6.conf.lo.disable_ipv6=1"]);
+    apply_ok(&mut kernel, &[change(&lo(1), &lo(0))]);
     assert_eq!(kernel.read_sysctl(&key), Some(lo(0)));
     let saved: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
     let expected = serde_json::json!({
@@ -384,22 +384,22 @@ fn routes_lost_with_a_foreign_link_are_reported() {
     let mut observed = kernel.read(&[]).unwrap();
     let routes = routes_via_uplink();
     let make: Vec<Step> = routes.iter().cloned().map(create).collect();
-    done(&mut kernel, &make);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &make);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed.rows.len(), routes.len());
     rtnl.set_down(&ifname("up0")).unwrap();
-    follow(&mut kernel, &mut observed);
+    apply_events(&mut kernel, &mut observed);
     assert_eq!(observed, kernel.read(&[]).unwrap());
     assert!(observed.rows.is_empty() && !observed.foreign[&ifname("up0")].up);
     rtnl.set_up(&ifname("up0")).unwrap();
     rtnl.add_address(&ifname("up0"), "2001:db8::1/64".parse().unwrap()).unwrap();
-    follow(&mut kernel, &mut observed);
+    apply_events(&mut kernel, &mut observed);
     assert!(observed.foreign[&ifname("up0")].up);
-    done(&mut kernel, &make);
-    follow(&mut kernel, &mut observed);
+    apply_ok(&mut kernel, &make);
+    apply_events(&mut kernel, &mut observed);
     let address = "192.0.2.1/24".parse().unwrap();
     assert_eq!(rtnl.request(vec![delete_address(&mut node.rtnl(), "up0", address)]), [Ok(())]);
-    assert!(follow(&mut kernel, &mut observed).routes_stale);
+    assert!(apply_events(&mut kernel, &mut observed).routes_stale);
 }
 
 fn delete_address(rtnl: &mut Rtnl, link: &str, address: InterfaceAddress) -> Request {
@@ -417,18 +417,18 @@ fn delete_address(rtnl: &mut Rtnl, link: &str, address: InterfaceAddress) -> Req
 fn a_route_that_moves_is_never_missing() {
     let (node, _wire) = with_uplink();
     let mut kernel = node.kernel();
-    done(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
-    done(&mut kernel, &[create(address("tartan.1", "fe80::1/64", Scope::Link))]);
+    apply_ok(&mut kernel, &[create(Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
+    apply_ok(&mut kernel, &[create(address("tartan.1", "fe80::1/64", Scope::Link))]);
     for (dst, inner, outer) in
         [("10.244.2.0/24", "10.244.2.0", "192.0.2.2"), ("fd00:10:244:2::/64", "fe80::2", "2001:db8::2")]
     {
         let tunnel = Row::Route(via(dst, inner, "tartan.1"));
         let direct = Row::Route(via(dst, outer, "up0"));
-        done(&mut kernel, &[create(tunnel.clone())]);
+        apply_ok(&mut kernel, &[create(tunnel.clone())]);
         for (from, to) in [(&tunnel, &direct), (&direct, &tunnel)] {
             kernel.poll_events();
             let mut host = kernel.read(&[]).unwrap();
-            done(&mut kernel, &[change(from, to)]);
+            apply_ok(&mut kernel, &[change(from, to)]);
             for notice in kernel.poll_events().rows {
                 host.observe(notice);
                 let there =

@@ -42,11 +42,11 @@ fn links() {
     let (pods, links) = pods(&mut kernel, 41);
     for link in links.iter().take(3) {
         timed("create and mark a veth, other end in a namespace", || {
-            done(&mut kernel, &[create(Row::Link(link.clone()))]);
+            apply_ok(&mut kernel, &[create(Row::Link(link.clone()))]);
         });
     }
     let steps: Vec<_> = links.iter().skip(3).map(|link| create(Row::Link(link.clone()))).collect();
-    timed("create 38 more in one apply", || done(&mut kernel, &steps));
+    timed("create 38 more in one apply", || apply_ok(&mut kernel, &steps));
     for pod in pods.iter().take(8) {
         pod.rtnl().set_up(&ifname("eth0")).unwrap();
     }
@@ -56,18 +56,20 @@ fn links() {
         let down = Row::Link(Link { up: false, peer: None, ..link.clone() });
         let other = if number < 8 { "up" } else { "down" };
         timed(&format!("set a host end down, other end {other}"), || {
-            done(&mut kernel, &[change(&up, &down)])
+            apply_ok(&mut kernel, &[change(&up, &down)])
         });
-        timed("set it up again", || done(&mut kernel, &[change(&down, &up)]));
+        timed("set it up again", || apply_ok(&mut kernel, &[change(&down, &up)]));
     }
     for link in links.iter().take(4) {
         let up = Link { peer: None, ..link.clone() };
         let other = Link { mtu: 1400.try_into().unwrap(), ..up.clone() };
-        timed("set the MTU of both ends", || done(&mut kernel, &[change(&Row::Link(up), &Row::Link(other))]));
+        timed("set the MTU of both ends", || {
+            apply_ok(&mut kernel, &[change(&Row::Link(up), &Row::Link(other))])
+        });
     }
-    timed("remove one veth", || done(&mut kernel, &[removal(40)]));
+    timed("remove one veth", || apply_ok(&mut kernel, &[removal(40)]));
     let steps: Vec<_> = (0..40).map(removal).collect();
-    let (_, time) = timed("remove 40 veths in one apply", || done(&mut kernel, &steps));
+    let (_, time) = timed("remove 40 veths in one apply", || apply_ok(&mut kernel, &steps));
     assert!(rows(&mut kernel).is_empty());
     assert!(time < Duration::from_secs(1), "40 veths took {time:?}");
 }
@@ -78,13 +80,13 @@ fn setting_a_configured_host_end_down() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
     let (pods, links) = pods(&mut kernel, 8);
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
     for (number, (pod, link)) in pods.iter().zip(links).enumerate() {
         let name = link.name.to_string();
         let port = number % 2 == 1;
         let master = port.then(|| ifname("tartan0"));
         let link = Link { master, ..link };
-        done(&mut kernel, &[create(Row::Link(link.clone()))]);
+        apply_ok(&mut kernel, &[create(Row::Link(link.clone()))]);
         pod.rtnl().set_up(&ifname("eth0")).unwrap();
         if !port {
             let rows = [
@@ -94,13 +96,13 @@ fn setting_a_configured_host_end_down() {
                 Row::Route(onto(&format!("10.244.0.{number}/32"), &name)),
                 Row::Route(onto(&format!("fd00::{number}/128"), &name)),
             ];
-            done(&mut kernel, &rows.map(create));
+            apply_ok(&mut kernel, &rows.map(create));
         }
         let up = Row::Link(Link { peer: None, ..link.clone() });
         let down = Row::Link(Link { up: false, peer: None, ..link });
         let what = if port { "a port" } else { "a routed host end" };
-        timed(&format!("set {what} in use down"), || done(&mut kernel, &[change(&up, &down)]));
-        timed("remove it", || done(&mut kernel, &[removal(number)]));
+        timed(&format!("set {what} in use down"), || apply_ok(&mut kernel, &[change(&up, &down)]));
+        timed("remove it", || apply_ok(&mut kernel, &[removal(number)]));
     }
 }
 
@@ -108,20 +110,20 @@ fn setting_a_configured_host_end_down() {
 fn routes() {
     let node = Scratch::new();
     let mut kernel = node.kernel();
-    done(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
+    apply_ok(&mut kernel, &[create(Row::Link(bridge("tartan0")))]);
     let rows: Vec<Row> =
         (0..5000).map(|n| Row::Route(onto(&format!("10.{}.{}.0/24", n / 250, n % 250), "tartan0"))).collect();
     let steps: Vec<_> = rows.iter().cloned().map(create).collect();
-    timed("create 5000 routes", || done(&mut kernel, &steps));
+    timed("create 5000 routes", || apply_ok(&mut kernel, &steps));
     let (notices, _) = timed("receive their notifications", || kernel.poll_events());
     let reported = notices.rows.iter().filter(|notice| matches!(notice, Notice::Is(Row::Route(_)))).count();
     assert_eq!((reported, notices.lost), (5000, false));
     let (read, _) = timed("read everything", || kernel.read(&[]).unwrap());
     assert_eq!(read.rows.len(), 5001);
     let steps: Vec<_> = rows.into_iter().map(remove).collect();
-    timed("remove them", || done(&mut kernel, &steps));
+    timed("remove them", || apply_ok(&mut kernel, &steps));
     timed("set the link down", || {
         let up = bridge("tartan0");
-        done(&mut kernel, &[change(&Row::Link(up.clone()), &Row::Link(Link { up: false, ..up }))]);
+        apply_ok(&mut kernel, &[change(&Row::Link(up.clone()), &Row::Link(Link { up: false, ..up }))]);
     });
 }

@@ -149,7 +149,7 @@ fn only_the_configured_address_is_used() {
 fn tartan_link_is_never_the_uplink() {
     let mut network = network();
     let mut kernel = network.node.kernel();
-    done(&mut kernel, &[create(tartan_dataplane::Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
+    apply_ok(&mut kernel, &[create(tartan_dataplane::Row::Link(vxlan("tartan.1", 1, "192.0.2.1")))]);
     default_route(&mut network.rtnl, AddressFamily::Inet, "tartan.1", 1, RouteProtocol::Static);
     assert_eq!(chosen(&network, &UplinkChoice::DefaultRoute), None);
     assert_eq!(chosen(&network, &UplinkChoice::Named(ifname("tartan.1"))), None);
@@ -320,7 +320,7 @@ fn neighbors_learn_the_nodes_mac_address_and_each_new_one() {
     let Network { node, wire, rtnl: _rtnl } = network();
     for address in ["192.0.2.1", "2001:db8::1"] {
         let entry = [address, "lladdr", "02:00:00:00:00:99", "nud", "reachable", "dev", "w0"];
-        on(&wire, &[&["ip", "neighbor", "replace"], &entry[..]].concat());
+        run_in_netns(&wire, &[&["ip", "neighbor", "replace"], &entry[..]].concat());
     }
     let addresses = ["192.0.2.1/24", "2001:db8::1/64"].map(|text| text.parse::<InterfaceAddress>().unwrap());
     // Run inside the node's namespace, because the announcement socket is opened in the calling thread's namespace.
@@ -333,7 +333,7 @@ fn neighbors_learn_the_nodes_mac_address_and_each_new_one() {
             let end = Instant::now() + Duration::from_secs(10);
             loop {
                 kernel.announce_own(&ifname("up0"), &addresses);
-                let known = on(&wire, &["ip", "neighbor", "show", "dev", "w0"]);
+                let known = run_in_netns(&wire, &["ip", "neighbor", "show", "dev", "w0"]);
                 if known.matches(mac).count() == addresses.len() {
                     break;
                 }

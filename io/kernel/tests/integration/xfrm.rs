@@ -8,10 +8,10 @@ use tartan_dataplane::{
     Element, ElementValue, EspKey, Parts, Protocol, Reason, Row, Ruleset, StepError, XfrmPolicy, XfrmRow,
     XfrmState,
 };
-use tartan_kernel::{Pins, Remains, netns};
+use tartan_kernel::{Leftovers, Pins, netns};
 use tartan_model::Family;
 
-use crate::common::{Scratch, create, done, follow, ifname, on, remove, rows};
+use crate::common::{Scratch, apply_events, apply_ok, create, ifname, remove, rows, run_in_netns};
 
 /// The addresses of two nodes, for IPv4 and for IPv6.
 const ENDS: [[&str; 2]; 2] = [["192.0.2.1", "192.0.2.2"], ["2001:db8::1", "2001:db8::2"]];
@@ -42,7 +42,7 @@ fn foreign_policy_command(verb: &str, [source, destination]: [&str; 2]) -> Vec<S
 }
 
 fn run(scratch: &Scratch, words: &[String]) {
-    on(scratch, &words.iter().map(String::as_str).collect::<Vec<_>>());
+    run_in_netns(scratch, &words.iter().map(String::as_str).collect::<Vec<_>>());
 }
 
 #[test]
@@ -51,21 +51,21 @@ fn policies_are_created_read_followed_and_removed() {
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
     let all = ENDS.map(policy);
-    done(&mut kernel, &all.each_ref().map(|row| create(row.clone())));
-    assert!(!follow(&mut kernel, &mut host).lost);
+    apply_ok(&mut kernel, &all.each_ref().map(|row| create(row.clone())));
+    assert!(!apply_events(&mut kernel, &mut host).lost);
     assert!(host.rows.iter().eq(&all), "{:?}", host.rows);
     assert_eq!(rows(&mut kernel), all);
     // A restarted agent finds the policies.
     assert_eq!(rows(&mut scratch.kernel()), all);
     // Another program deletes one policy, and then flushes all of them.
     run(&scratch, &foreign_policy_command("delete", ENDS[0])[..SELECTOR_WORDS]);
-    follow(&mut kernel, &mut host);
+    apply_events(&mut kernel, &mut host);
     assert!(host.rows.iter().eq(&all[1..]));
-    on(&scratch, &["ip", "xfrm", "policy", "flush"]);
-    assert!(follow(&mut kernel, &mut host).lost, "a flush does not report individual policies");
+    run_in_netns(&scratch, &["ip", "xfrm", "policy", "flush"]);
+    assert!(apply_events(&mut kernel, &mut host).lost, "a flush does not report individual policies");
     assert_eq!(rows(&mut kernel), []);
     // Removing policies that are already gone succeeds.
-    done(&mut kernel, &all.map(remove));
+    apply_ok(&mut kernel, &all.map(remove));
 }
 
 #[test]
@@ -79,14 +79,14 @@ fn foreign_policies_are_neither_replaced_nor_removed() {
         run(&scratch, &foreign_policy_command("delete", ends)[..SELECTOR_WORDS]);
         // Another program replaces Tartan's policy. A later step that removes Tartan's policy must not delete the
         // replacement.
-        done(&mut kernel, &[create(policy(ends))]);
+        apply_ok(&mut kernel, &[create(policy(ends))]);
         let mut host = kernel.read(&[]).unwrap();
         run(&scratch, &foreign_policy_command("update", ends));
-        follow(&mut kernel, &mut host);
+        apply_events(&mut kernel, &mut host);
         assert!(host.rows.is_empty(), "{:?}", host.rows);
-        done(&mut kernel, &[remove(policy(ends))]);
-        assert!(on(&scratch, &["ip", "xfrm", "policy"]).contains("reqid 7"));
-        on(&scratch, &["ip", "xfrm", "policy", "flush"]);
+        apply_ok(&mut kernel, &[remove(policy(ends))]);
+        assert!(run_in_netns(&scratch, &["ip", "xfrm", "policy"]).contains("reqid 7"));
+        run_in_netns(&scratch, &["ip", "xfrm", "policy", "flush"]);
     }
 }
 
@@ -105,7 +105,7 @@ fn a_state_needs_esp_and_a_policy_needs_a_state() {
                 assert_eq!(answers, [Ok(()), Ok(())]);
                 let found = rows(&mut kernel);
                 assert_eq!(found, [state(ends, None), policy(ends)]);
-                done(&mut kernel, &found.into_iter().rev().map(remove).collect::<Vec<_>>());
+                apply_ok(&mut kernel, &found.into_iter().rev().map(remove).collect::<Vec<_>>());
             }
             Err(error) => {
                 assert!(matches!(&error, StepError::NoEsp { lacks } if !lacks.is_empty()), "{error}");
@@ -119,16 +119,16 @@ fn a_state_needs_esp_and_a_policy_needs_a_state() {
 #[test]
 fn uninstall_removes_only_tartan_policies() {
     let scratch = Scratch::new();
-    done(&mut scratch.kernel(), &ENDS.map(|ends| create(policy(ends))));
+    apply_ok(&mut scratch.kernel(), &ENDS.map(|ends| create(policy(ends))));
     run(&scratch, &foreign_policy_command("add", ["192.0.2.1", "192.0.2.3"]));
     let folder = tempfile::tempdir().unwrap();
-    let open = || Remains::open(Pins::new(folder.path(), None));
+    let open = || Leftovers::open(Pins::new(folder.path(), None));
     let mut remains = netns::run_in(scratch.fd(), open).unwrap().unwrap();
     let found = remains.find().unwrap();
     assert_eq!(found.len(), 2, "{found:?}");
-    assert_eq!(remains.take_away(&found), [Ok(()), Ok(())]);
+    assert_eq!(remains.remove(&found), [Ok(()), Ok(())]);
     assert_eq!(remains.find().unwrap(), []);
-    assert!(on(&scratch, &["ip", "xfrm", "policy"]).contains("reqid 7"));
+    assert!(run_in_netns(&scratch, &["ip", "xfrm", "policy"]).contains("reqid 7"));
 }
 
 /// Creates two nodes connected by a veth pair whose ends are named `up0`, and waits until packets pass.
@@ -201,7 +201,7 @@ fn unencrypted_packets_are_dropped_where_encryption_is_required() {
         assert_eq!(passes(ends), [true; 3]);
         for node in &nodes {
             let mut kernel = node.kernel();
-            done(&mut kernel, &wanted.each_ref().map(|row| create(row.clone())));
+            apply_ok(&mut kernel, &wanted.each_ref().map(|row| create(row.clone())));
             drop(kernel);
             assert_eq!(passes(ends), [false, false, true], "without an agent");
             let mut kernel = node.kernel();
@@ -210,7 +210,7 @@ fn unencrypted_packets_are_dropped_where_encryption_is_required() {
             assert_eq!((counted.interface.as_str(), counted.packets), ("up0", 2));
             let ruleset = rows(&mut kernel).into_iter().find(|row| matches!(row, Row::Ruleset(_))).unwrap();
             assert!(matches!(&ruleset, Row::Ruleset(ruleset) if ruleset.refuses_plain));
-            done(&mut kernel, &[remove(ruleset)]);
+            apply_ok(&mut kernel, &[remove(ruleset)]);
         }
     }
 }
@@ -225,7 +225,7 @@ fn unencrypted_packets_stay_dropped_until_all_networks_are_known() {
     let unknown = [(None, false, false), (None, true, true), (None, false, true)];
     let known = [(all, false, false), (all, true, true)];
     for (parts, refuses_plain, expected) in unknown.into_iter().chain(known) {
-        done(&mut kernel, &[create(ruleset(parts, refuses_plain))]);
+        apply_ok(&mut kernel, &[create(ruleset(parts, refuses_plain))]);
         let found = rows(&mut kernel);
         assert!(found.contains(&ruleset(all, expected)), "{found:?}");
         assert!(ruleset(parts, refuses_plain).matches(&found[0]));

@@ -12,7 +12,7 @@ use tartan_kubernetes::{PLAIN, PODS, RunningPod, run};
 use tartan_model::{Cidr, Family};
 use tartan_objects::object::{Object, ObjectKind};
 use tartan_oracle::cases::Labelled;
-use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
+use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS};
 use tartan_scenarios::wait_until;
 
 use crate::common::{PATIENCE, Shared};
@@ -146,7 +146,7 @@ fn write(cluster: &Shared, objects: Vec<Value>) {
 /// A pod with the ports that stories call by name.
 fn pod(name: &str) -> Value {
     let (namespace, short) = name.split_once('/').unwrap();
-    let named = SERVED.iter().flat_map(|port| {
+    let named = SERVED_PORTS.iter().flat_map(|port| {
         ["TCP", "UDP", "SCTP"].map(|protocol| {
             let name = format!("serve-{port}-{}", protocol.to_lowercase());
             json!({"name": name, "protocol": protocol, "containerPort": port})

@@ -92,7 +92,7 @@ fn differences(stage: &Stage, story: &Case, due: &[&Expectation]) -> Vec<String>
     let mut questions = Vec::new();
     for expectation in due.iter().copied() {
         assert_eq!(expectation.client_port, None, "{}: any port will do here", story.name);
-        let cells = expectation.cells.iter();
+        let cells = expectation.matrix.iter();
         questions.extend(cells.map(|(pair, expected)| question(expectation, pair, *expected)));
     }
     let deadline = Instant::now() + CATCH_UP;

@@ -6,7 +6,7 @@ pub const NAMESPACES: [&str; 3] = ["x", "y", "z"];
 pub const PODS: [&str; 3] = ["a", "b", "c"];
 pub const NODES: [&str; 2] = ["n1", "n2"];
 /// The ports on which every pod listens, with every protocol. They are named `serve-80-tcp` and so on.
-pub const SERVED: [u16; 2] = [80, 81];
+pub const SERVED_PORTS: [u16; 2] = [80, 81];
 /// The name of an address that belongs to neither a pod nor a node.
 pub const OUTSIDE: &str = "outside";
 

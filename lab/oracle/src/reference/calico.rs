@@ -9,7 +9,7 @@ use tartan_objects::policy::Ports;
 use tartan_objects::service::Service;
 
 use super::labelled::{LabelSource, Labelled, has_named_port};
-use super::{Cluster, Flow, ProxyView, number_of, request};
+use super::{Cluster, Flow, ProxyView, protocol_number, request};
 
 /// Returns the action of the first rule that matches the flow. `Log` rules are skipped, because evaluation continues
 /// after them.
@@ -143,7 +143,7 @@ impl RuleMatcher<'_> {
         let is_port_name = |name: &str| has_named_port(&pod.ports, name, self.flow.protocol, end.port);
         let targets_port = |candidate: &Service| {
             candidate.spec.ports.iter().any(|port| {
-                number_of(port.protocol) == self.flow.protocol
+                protocol_number(port.protocol) == self.flow.protocol
                     && is_port(&port.target, end.port, &is_port_name)
             })
         };

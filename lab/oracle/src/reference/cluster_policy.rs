@@ -6,7 +6,7 @@ use tartan_objects::calico::RuleAction;
 use tartan_objects::cluster_policy::{ClusterPeer, ClusterProtocol, ClusterRule, ClusterSubject};
 use tartan_objects::policy::Ports;
 
-use super::{Cluster, Flow, NamedPort, Pod, number_of, selects};
+use super::{Cluster, Flow, NamedPort, Pod, protocol_number, selects};
 
 impl Cluster {
     /// Returns true if a policy's subject, or a rule's peer, selects the pod.
@@ -43,11 +43,11 @@ pub(super) fn decision(
                 Ports::Range(first, last) => (first..=last).contains(&flow.port),
                 Ports::Named(_) => false,
             };
-            number_of(port.protocol) == flow.protocol && is_port
+            protocol_number(port.protocol) == flow.protocol && is_port
         }
         ClusterProtocol::Named(name) => cluster.pod_at(flow.to).is_some_and(|pod| {
             let is_it = |port: &NamedPort| port.name == *name && port.number == flow.port;
-            pod.ports.iter().any(|port| is_it(port) && number_of(port.protocol) == flow.protocol)
+            pod.ports.iter().any(|port| is_it(port) && protocol_number(port.protocol) == flow.protocol)
         }),
         ClusterProtocol::Unknown => false,
     };

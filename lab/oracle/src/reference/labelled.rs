@@ -11,7 +11,7 @@ use tartan_objects::object::PolicyObject;
 use tartan_selector::Labels;
 use tartan_selector::Selector;
 
-use super::{Cluster, NamedPort, Pod, number_of};
+use super::{Cluster, NamedPort, Pod, protocol_number};
 
 /// A pod, host endpoint or network set. Its labels include the ones that Calico adds.
 pub(super) struct Labelled {
@@ -173,5 +173,5 @@ impl Cluster {
 /// Returns true if `ports` contains a port with this name, protocol and number.
 pub(super) fn has_named_port(ports: &[NamedPort], name: &str, protocol: u8, number: u16) -> bool {
     let is_it = |port: &NamedPort| port.name == name && port.number == number;
-    ports.iter().any(|port| is_it(port) && number_of(port.protocol) == protocol)
+    ports.iter().any(|port| is_it(port) && protocol_number(port.protocol) == protocol)
 }

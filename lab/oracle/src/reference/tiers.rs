@@ -51,7 +51,7 @@ pub fn request_verdict(
 
 /// Returns the verdict of one end only: the client's egress policies or the server's ingress policies. This is needed
 /// because the two ends may see different client addresses.
-pub fn verdict_of_end(cluster: &Cluster, flow: &Flow, direction: Direction) -> Verdict {
+pub fn one_sided_verdict(cluster: &Cluster, flow: &Flow, direction: Direction) -> Verdict {
     match cluster.exemption(flow) {
         Some(_) => Verdict::Allow,
         None => side(cluster, flow, ProxyView::default(), direction),

@@ -1,7 +1,7 @@
 //! The engine alone, with more than a node of today has.
 
 use nix::unistd::Pid;
-use tartan_oracle::crowd;
+use tartan_oracle::large_cluster;
 use tartan_scenarios::figures;
 
 use crate::times;
@@ -13,10 +13,11 @@ pub(crate) fn many() {
     let (endpoints, policies) = (times(ENDPOINTS), times(POLICIES));
     let this = Pid::this().as_raw();
     let (cpu, memory) = (figures::cpu(this), figures::resident_kib(this));
-    let engine = crowd::filled(u32::try_from(endpoints).unwrap(), u32::try_from(policies).unwrap());
+    let engine =
+        large_cluster::filled_engine(u32::try_from(endpoints).unwrap(), u32::try_from(policies).unwrap());
     let cpu = figures::cpu(this) - cpu;
     let memory = figures::resident_kib(this).saturating_sub(memory) >> 10;
-    assert_eq!(engine.policies(), policies);
+    assert_eq!(engine.policy_count(), policies);
     figures::row(
         &format!("{endpoints} endpoints, 100 of them local, and {policies} policies compiled: CPU, resident"),
         &format!("{:.2} s, {memory} MiB", cpu.as_secs_f64()),

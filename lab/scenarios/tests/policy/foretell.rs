@@ -13,7 +13,7 @@ use tartan_objects::policy::{Direction, NetworkPolicy, Protocol};
 use tartan_oracle::cases::Probe;
 use tartan_oracle::cases::world::{NODES, OUTSIDE};
 use tartan_oracle::generate::{self, CLIENT_PORT};
-use tartan_oracle::reference::{Cluster, Flow, number_of, verdict_of_end};
+use tartan_oracle::reference::{Cluster, Flow, one_sided_verdict, protocol_number};
 use tartan_scenarios::streams::{Kind, Stream};
 
 use crate::cast::{Cast, draw, play, policies};
@@ -193,7 +193,7 @@ impl Connection {
         let received = Flow {
             from: seen,
             to: to.address(family),
-            protocol: number_of(protocol),
+            protocol: protocol_number(protocol),
             port,
             client_port: CLIENT_PORT,
         };
@@ -202,11 +202,11 @@ impl Connection {
     }
 
     fn verdict(&self, cluster: &Cluster) -> Verdict {
-        let ingress = verdict_of_end(cluster, &self.received, Direction::Ingress);
+        let ingress = one_sided_verdict(cluster, &self.received, Direction::Ingress);
         if self.is_failsafe {
             return ingress;
         }
-        verdict_of_end(cluster, &self.sent, Direction::Egress).max(ingress)
+        one_sided_verdict(cluster, &self.sent, Direction::Egress).max(ingress)
     }
 
     fn passes(&self, cluster: &Cluster) -> bool {

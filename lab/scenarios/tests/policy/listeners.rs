@@ -13,7 +13,7 @@ use nix::sys::socket::{
     sendto, socket,
 };
 use tartan_kernel::netns;
-use tartan_oracle::cases::world::SERVED;
+use tartan_oracle::cases::world::SERVED_PORTS;
 
 use crate::messages::{init_ack, payload};
 use crate::stage::Place;
@@ -60,7 +60,7 @@ impl Drop for Listeners {
 /// Each answers by the address that it was asked at.
 fn ears(place: &Place) -> Vec<Ear> {
     let open = || -> Vec<Ear> {
-        let ports = PORTS.iter().filter(|port| !(place.is_pod() && SERVED.contains(*port)));
+        let ports = PORTS.iter().filter(|port| !(place.is_pod() && SERVED_PORTS.contains(*port)));
         let on = |port: &u16| {
             let port = *port;
             place.addresses().iter().flat_map(move |at| [tcp(*at, port), udp(*at, port)])

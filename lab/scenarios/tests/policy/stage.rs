@@ -16,7 +16,7 @@ use tartan_model::Family;
 use tartan_netlab::agent;
 use tartan_objects::core_v1::{Namespace, Pod};
 use tartan_objects::object::{Object, ObjectKind};
-use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED};
+use tartan_oracle::cases::world::{self, NAMESPACES, NODES, OUTSIDE, SERVED_PORTS};
 use tartan_scenarios::{Lab, run_command};
 
 use crate::listeners::Listeners;
@@ -197,7 +197,7 @@ impl Labels {
             let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
             (name.to_string(), serde_json::from_value(object).unwrap())
         };
-        let named = SERVED.iter().flat_map(|port| {
+        let named = SERVED_PORTS.iter().flat_map(|port| {
             ["TCP", "UDP", "SCTP"].map(|protocol| {
                 let name = format!("serve-{port}-{}", protocol.to_lowercase());
                 json!({"name": name, "protocol": protocol, "containerPort": port})

@@ -77,7 +77,7 @@ fn differences(stage: &Stage, case: &Case, families: &[Family], due: &[&Expectat
         let is_answered =
             |family: &&Family| **family == Family::Ipv4 || !matches!(expectation.probe, Probe::Message(..));
         let families = families.iter().filter(is_answered);
-        let pairs = families.flat_map(|family| expectation.cells.iter().map(move |cell| (*family, cell)));
+        let pairs = families.flat_map(|family| expectation.matrix.iter().map(move |cell| (*family, cell)));
         let question = |(family, ((from, to), expected)): (Family, (&(String, String), &bool))| Question {
             from: stage.place(from),
             to: stage.place(to),

@@ -18,7 +18,7 @@ use tartan_dataplane::{
 };
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
-    DenialLog, Denied, KernelError, KernelEvents, NetnsError, RouteMatch, TcpConnection, Used,
+    DenialLog, Denied, FdbUsage, KernelError, KernelEvents, NetnsError, RouteMatch, TcpConnection,
 };
 use tartan_model::{Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
 use tartan_reconcile::Dataplane;
@@ -80,7 +80,7 @@ impl FakeKernel {
 
     fn check_readable(&self) -> Result<(), KernelError> {
         let is_readable = self.interface.is_some() || self.machine.borrow().is_readable;
-        if is_readable { Ok(()) } else { Err(KernelError::Restless) }
+        if is_readable { Ok(()) } else { Err(KernelError::DumpInterrupted) }
     }
 
     /// The machine's version, which the agent has seen from now on.
@@ -330,7 +330,7 @@ impl NodeKernel for FakeKernel {
         0
     }
 
-    fn last_used(&mut self, _: &IfName) -> Result<Vec<Used>, KernelError> {
+    fn last_used(&mut self, _: &IfName) -> Result<Vec<FdbUsage>, KernelError> {
         Ok(Vec::new())
     }
 }

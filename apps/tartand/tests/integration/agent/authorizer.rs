@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tartan_api::cni::Add;
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::PolicyRow;
-use tartan_decide::{ProxyAnswer, ProxyQuestion, Touched};
+use tartan_decide::{CacheInvalidation, ProxyAnswer, ProxyQuestion};
 use tartan_model::AttachmentKey;
 use tartan_sim::{MemoryCluster, TestAgent};
 
@@ -128,7 +128,7 @@ fn answers_end_with_the_policy_that_they_came_from() {
     assert!(agent.authorizer().take_touched().is_empty());
     cluster.apply(&GET.replace("GET", "POST"));
     agent.settle();
-    assert_eq!(agent.authorizer().take_touched(), Touched::All);
+    assert_eq!(agent.authorizer().take_touched(), CacheInvalidation::All);
 }
 
 #[test]

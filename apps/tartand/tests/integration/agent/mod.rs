@@ -50,7 +50,7 @@ fn agent_in_cluster() -> (MemoryCluster, TestAgent) {
 /// The rows of the node's kernel, without the epoch of policies, which changes with the pods.
 fn rows(agent: &TestAgent) -> Vec<String> {
     let rows = agent.kernel.rows();
-    let lasting = rows.iter().filter(|row| !matches!(row, Row::Policy(PolicyRow::Judge(_))));
+    let lasting = rows.iter().filter(|row| !matches!(row, Row::Policy(PolicyRow::Table(_))));
     lasting.map(ToString::to_string).collect()
 }
 

@@ -191,7 +191,7 @@ impl TestNode {
     /// The rows of the node's kernel, without the epoch of policies, which may change at any time.
     pub(crate) fn rows(&self) -> Vec<String> {
         let rows = self.kernel.rows();
-        let lasting = rows.iter().filter(|row| !matches!(row, Row::Policy(PolicyRow::Judge(_))));
+        let lasting = rows.iter().filter(|row| !matches!(row, Row::Policy(PolicyRow::Table(_))));
         lasting.map(ToString::to_string).collect()
     }
 }

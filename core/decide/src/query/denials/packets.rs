@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use tartan_dataplane::Denial;
 use tartan_model::Direction;
-use tartan_policy::explain::{Flow, USUAL_CLIENT_PORT};
+use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Flow};
 
 /// The first port that Linux gives to clients (`ip_local_port_range`).
 const FIRST_OF_CLIENTS: u16 = 32_768;
@@ -100,6 +100,6 @@ impl Connection {
         let Connection { client, server, protocol, port, icmp_type, .. } = *self;
         // Nobody has noted the message's code.
         let port = icmp_type.map(|kind| u16::from(kind) << 8).or(port).unwrap_or_default();
-        Flow { client, server, protocol, port, client_port: client_port.unwrap_or(USUAL_CLIENT_PORT) }
+        Flow { client, server, protocol, port, client_port: client_port.unwrap_or(DEFAULT_CLIENT_PORT) }
     }
 }

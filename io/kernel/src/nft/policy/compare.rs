@@ -6,7 +6,7 @@ use super::transaction::{encode_chain, encode_rule};
 use crate::wire::{self, Attributes};
 
 pub(super) fn set_matches(set: &Set, body: &[u8]) -> bool {
-    let number = |kind| wire::find(body, kind).and_then(wire::short).unwrap_or(0);
+    let number = |kind| wire::find(body, kind).and_then(wire::be_u32).unwrap_or(0);
     let wanted = [set.flags, set.key_type(), set.key_length(), set.data_type().unwrap_or(0)];
     [NFTA_SET_FLAGS, NFTA_SET_KEY_TYPE, NFTA_SET_KEY_LEN, NFTA_SET_DATA_TYPE].map(number) == wanted
 }
@@ -15,7 +15,8 @@ pub(super) fn set_matches(set: &Set, body: &[u8]) -> bool {
 pub(super) fn chain_matches(chain: &Chain, body: &[u8], rules: &[Vec<u8>]) -> bool {
     const BASE: [u16; 3] = [NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE];
     let wanted = encode_chain(&chain.name);
-    let base = |body| BASE.map(|kind| wire::marked(body).find(|(found, ..)| *found == kind));
+    let base =
+        |body| BASE.map(|kind| wire::attributes_with_nested_flag(body).find(|(found, ..)| *found == kind));
     let same = base(wanted.as_bytes()).into_iter().zip(base(body)).all(|pair| match pair {
         (Some((_, is_nested, wanted)), Some((_, _, found))) => is_within(is_nested, wanted, found),
         (None, None) => true,
@@ -46,7 +47,7 @@ fn expression_matches(wanted: &[u8], found: &[u8]) -> bool {
     // Counter values change with traffic, so they are not compared.
     name == found_name
         && (name == "counter"
-            || wire::marked(wanted).all(|(kind, is_nested, wanted)| {
+            || wire::attributes_with_nested_flag(wanted).all(|(kind, is_nested, wanted)| {
                 let Some(found) = wire::find(found, kind) else { return false };
                 if registers.contains(&kind) {
                     return register(wanted) == register(found);
@@ -60,7 +61,7 @@ fn is_within(is_nested: bool, wanted: &[u8], found: &[u8]) -> bool {
     if !is_nested {
         return wanted == found;
     }
-    wire::marked(wanted).all(|(kind, is_nested, wanted)| {
+    wire::attributes_with_nested_flag(wanted).all(|(kind, is_nested, wanted)| {
         wire::find(found, kind).is_some_and(|found| is_within(is_nested, wanted, found))
     })
 }
@@ -84,7 +85,7 @@ fn registers(name: &str) -> &'static [u16] {
 /// Normalizes a register number. Each 16-byte register overlaps four 4-byte registers, and the kernel dumps the number
 /// of the 16-byte register where it can (net/netfilter/nf_tables_api.c, `nft_dump_register`).
 fn register(value: &[u8]) -> Option<u32> {
-    wire::short(value).map(|number| match number {
+    wire::be_u32(value).map(|number| match number {
         NFT_REG_1..=NFT_REG_4 => NFT_REG32_00 + (number - NFT_REG_1) * 4,
         number => number,
     })

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judged, Judgement,
-    MARK_SHIFT, Open, Own, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage,
+    AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
+    IdentityId, MARK_SHIFT, Own, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage, StageVerdict,
 };
 use tartan_model::{Cidr, Family, IfName, Mac};
 
@@ -68,7 +68,7 @@ impl Element {
                 NFTA_SET_ELEM_DATA => {
                     element.verdict = Some(decode_verdict(wire::find(value, NFTA_DATA_VERDICT)?)?)
                 }
-                NFTA_SET_ELEM_FLAGS => match wire::short(value)? {
+                NFTA_SET_ELEM_FLAGS => match wire::be_u32(value)? {
                     0 => {}
                     NFT_SET_ELEM_INTERVAL_END => element.is_interval_end = true,
                     _ => return None,
@@ -85,7 +85,7 @@ impl Element {
 /// Decodes a verdict. Returns `None` for verdicts that Tartan does not use in maps and peer sets.
 pub(super) fn decode_verdict(verdict: &[u8]) -> Option<NftVerdict> {
     let chain = || Some(wire::text(wire::find(verdict, NFTA_VERDICT_CHAIN)?)?.to_owned());
-    match wire::short(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
+    match wire::be_u32(wire::find(verdict, NFTA_VERDICT_CODE)?)? as i32 {
         NF_ACCEPT => Some(NftVerdict::Accept),
         NFT_RETURN => Some(NftVerdict::Return),
         NFT_JUMP => chain().map(NftVerdict::Jump),
@@ -117,7 +117,7 @@ pub(super) fn epoch_element(epoch: Epoch) -> Element {
     Element::new(EPOCH_SET.into(), epoch.mark().to_ne_bytes().into(), None)
 }
 
-pub(super) fn binding(row: &Judged) -> Element {
+pub(super) fn binding(row: &AddressBinding) -> Element {
     let verdict = NftVerdict::Jump(identity_chain(Stage::Local, row.direction, row.identity));
     let set = identity_map(row.direction, Family::of(row.address));
     Element { comment: row.about.clone(), ..Element::new(set, octets(row.address), Some(verdict)) }
@@ -154,7 +154,7 @@ fn range(set: String, first: IpAddr, last: IpAddr, verdict: Option<NftVerdict>) 
 }
 
 pub(super) fn ranges(row: &PeerSet) -> Vec<Element> {
-    let of = |(first, last, judgement): &(IpAddr, IpAddr, Judgement)| {
+    let of = |(first, last, judgement): &(IpAddr, IpAddr, StageVerdict)| {
         let verdict = NftVerdict::of(*judgement, row.direction);
         range(ranges_map(row.id, Family::of(*first)), *first, *last, Some(verdict))
     };
@@ -195,8 +195,8 @@ fn port_bytes(port: u16) -> [u8; 4] {
 
 /// Returns the elements for a host endpoint: the address ranges that map to identities, and the entry that maps its
 /// link to its chain. The default host endpoint names no link, so it has no such entry.
-pub(super) fn host_endpoint(row: &HostJudged) -> Vec<Element> {
-    let HostJudged { stage, direction, .. } = *row;
+pub(super) fn host_endpoint(row: &HostBinding) -> Vec<Element> {
+    let HostBinding { stage, direction, .. } = *row;
     let (point, link) = (EvaluationPoint { stage, direction }, row.interface.as_ref());
     let to_link = link.map(|name| {
         let mut key = name.as_str().as_bytes().to_vec();
@@ -210,7 +210,7 @@ pub(super) fn host_endpoint(row: &HostJudged) -> Vec<Element> {
     own.chain(to_link).collect()
 }
 
-pub(super) fn failsafe(row: &Open) -> Element {
+pub(super) fn failsafe(row: &FailsafeRule) -> Element {
     let (first, last) = row.port.map_or((0, u16::MAX), |port| (port, port));
     let key = |address, port| [&octets(address)[..], &[row.protocol, 0, 0, 0], &port_bytes(port)].concat();
     let set = failsafe_set(row.direction, row.peers.family());
@@ -226,11 +226,16 @@ pub(super) fn read_epoch(element: &Element) -> Option<Epoch> {
 }
 
 /// Decodes an element of the map from pod addresses to identities.
-pub(super) fn read_binding(direction: Direction, element: &Element) -> Option<Judged> {
+pub(super) fn read_binding(direction: Direction, element: &Element) -> Option<AddressBinding> {
     let Some(NftVerdict::Jump(chain)) = &element.verdict else { return None };
     let (stage, found, identity) = identity_of(chain)?;
     let (address, about) = (address(&element.key)?, element.comment.clone());
-    ((stage, found) == (Stage::Local, direction)).then_some(Judged { direction, address, identity, about })
+    ((stage, found) == (Stage::Local, direction)).then_some(AddressBinding {
+        direction,
+        address,
+        identity,
+        about,
+    })
 }
 
 /// Decodes an element of a set of local pod addresses.
@@ -252,7 +257,7 @@ pub(super) fn read_station(element: &Element) -> Option<Mac> {
 /// Decodes a member of a peer set.
 pub(super) fn read_member(
     peer_set: PeerSetId,
-    judgement: Judgement,
+    judgement: StageVerdict,
     element: &Element,
 ) -> Option<PeerSetEntry> {
     let address = address(&element.key).filter(|_| element.verdict.is_none())?;
@@ -313,7 +318,7 @@ pub(super) fn read_link(point: EvaluationPoint, element: &Element) -> Option<IfN
 }
 
 /// Decodes an element of a set of failsafe rules.
-pub(super) fn read_failsafe(direction: Direction, element: &Element) -> Option<Open> {
+pub(super) fn read_failsafe(direction: Direction, element: &Element) -> Option<FailsafeRule> {
     let read = |key: &[u8]| {
         let (of, ports) = key.split_last_chunk::<8>()?;
         let [protocol, 0, 0, 0, high, low, 0, 0] = *ports else { return None };
@@ -327,12 +332,17 @@ pub(super) fn read_failsafe(direction: Direction, element: &Element) -> Option<O
         _ => return None,
     };
     let peers = Cidr::between(first, last)?;
-    (protocol == same && element.verdict.is_none()).then_some(Open { direction, peers, protocol, port })
+    (protocol == same && element.verdict.is_none()).then_some(FailsafeRule {
+        direction,
+        peers,
+        protocol,
+        port,
+    })
 }
 
 /// Converts an nftables verdict back to a policy verdict. The inverse of [`NftVerdict::of`].
-pub(super) fn stage_verdict(verdict: &NftVerdict, direction: Direction) -> Option<Judgement> {
-    let all = [Judgement::Allow, Judgement::Undecided, Judgement::Deny];
+pub(super) fn stage_verdict(verdict: &NftVerdict, direction: Direction) -> Option<StageVerdict> {
+    let all = [StageVerdict::Allow, StageVerdict::Undecided, StageVerdict::Deny];
     all.into_iter().find(|judgement| NftVerdict::of(*judgement, direction) == *verdict)
 }
 

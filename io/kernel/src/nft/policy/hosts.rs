@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use tartan_dataplane::nftables::{Field, Statement};
-use tartan_dataplane::policy::{Direction, HostJudged, Stage};
+use tartan_dataplane::policy::{Direction, HostBinding, Stage};
 use tartan_model::{Family, IfName};
 
 use super::super::encode::{compare, expressions, load, source_type};
@@ -161,8 +161,8 @@ pub(super) fn failsafe_sets(stages: &BTreeSet<Stage>) -> Vec<Set> {
 }
 
 /// Returns a host endpoint's maps from addresses to identities, and its chain.
-pub(super) fn link(row: &HostJudged) -> ([Set; 2], Chain) {
-    let HostJudged { stage, direction, .. } = *row;
+pub(super) fn link(row: &HostBinding) -> ([Set; 2], Chain) {
+    let HostBinding { stage, direction, .. } = *row;
     let point = EvaluationPoint { stage, direction };
     let name = row.interface.as_ref();
     let maps = Family::ALL.map(|family| {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use tartan_dataplane::STRAY;
 use tartan_dataplane::nftables::{Field, Statement};
-use tartan_dataplane::policy::{Direction, Epoch, Judgement, MARK_MASK, Stage};
+use tartan_dataplane::policy::{Direction, Epoch, MARK_MASK, Stage, StageVerdict};
 use tartan_model::Family;
 
 use super::super::encode::{
@@ -88,11 +88,11 @@ impl NftVerdict {
 
     /// Converts a policy verdict to an nftables verdict. Allow returns to the calling chain, which runs its remaining
     /// checks. Undecided accepts the packet in this base chain, which leaves the decision to later stages.
-    pub(super) fn of(stage_verdict: Judgement, direction: Direction) -> NftVerdict {
+    pub(super) fn of(stage_verdict: StageVerdict, direction: Direction) -> NftVerdict {
         match stage_verdict {
-            Judgement::Allow => NftVerdict::Return,
-            Judgement::Undecided => NftVerdict::Accept,
-            Judgement::Deny => NftVerdict::Goto(deny_chain(direction).into()),
+            StageVerdict::Allow => NftVerdict::Return,
+            StageVerdict::Undecided => NftVerdict::Accept,
+            StageVerdict::Deny => NftVerdict::Goto(deny_chain(direction).into()),
         }
     }
 }

@@ -5,7 +5,8 @@
 
 use tartan_dataplane::nftables::{Field, Statement};
 use tartan_dataplane::policy::{
-    AddressSetId, Direction, Identity, IdentityId, Judgement, PeerSet, PeerSetId, PeerTier, PortClass, Stage,
+    AddressSetId, Direction, Identity, IdentityId, PeerSet, PeerSetId, PeerTier, PortClass, Stage,
+    StageVerdict,
 };
 use tartan_model::Family;
 
@@ -39,11 +40,11 @@ pub(super) fn address_set_name(id: AddressSetId, family: Family) -> String {
     format!("a{}_{id}", digit(family))
 }
 
-pub(super) fn members_set(id: PeerSetId, verdict: Judgement, family: Family) -> String {
+pub(super) fn members_set(id: PeerSetId, verdict: StageVerdict, family: Family) -> String {
     let kind = match verdict {
-        Judgement::Allow => 'h',
-        Judgement::Undecided => 'u',
-        Judgement::Deny => 'd',
+        StageVerdict::Allow => 'h',
+        StageVerdict::Undecided => 'u',
+        StageVerdict::Deny => 'd',
     };
     format!("{kind}{}_{id}", digit(family))
 }
@@ -169,7 +170,7 @@ pub(super) fn address_sets(id: AddressSetId) -> [Set; 2] {
 #[derive(Debug, Clone)]
 pub(super) struct PeerSetObjects {
     /// The sets of member addresses, each with the verdict for its members.
-    pub(super) members: Vec<(Judgement, Set)>,
+    pub(super) members: Vec<(StageVerdict, Set)>,
     /// The verdict maps for address ranges. Empty if the peer set has tiers.
     pub(super) ranges: Vec<Set>,
     /// The entry chain, followed by the tier chains that it jumps to.
@@ -184,10 +185,10 @@ impl PeerSetObjects {
 
 /// Returns the verdicts that members can have. Only stages that match on packet headers can leave the decision to a
 /// later stage.
-pub(super) const fn member_verdicts(by_packet: bool) -> &'static [Judgement] {
+pub(super) const fn member_verdicts(by_packet: bool) -> &'static [StageVerdict] {
     match by_packet {
-        true => &[Judgement::Allow, Judgement::Undecided, Judgement::Deny],
-        false => &[Judgement::Allow, Judgement::Deny],
+        true => &[StageVerdict::Allow, StageVerdict::Undecided, StageVerdict::Deny],
+        false => &[StageVerdict::Allow, StageVerdict::Deny],
     }
 }
 
@@ -213,13 +214,13 @@ pub(super) fn peer_set(row: &PeerSet) -> PeerSetObjects {
             members.push((verdict, set));
         }
     }
-    let actions = |verdict: Option<Judgement>| vec![verdict.map_or_else(return_verdict, to_expression)];
+    let actions = |verdict: Option<StageVerdict>| vec![verdict.map_or_else(return_verdict, to_expression)];
     let mut chains = Vec::new();
     if let Some((last, before)) = row.tiers.split_last() {
         // Clear the mark bit first, in case another program has set it.
         rules.extend((!before.is_empty()).then(|| rule(expressions(&Statement::Unmark(TIER_ALLOWED)))));
-        let early_tier_actions = |verdict: Option<Judgement>| match verdict {
-            Some(Judgement::Allow) => {
+        let early_tier_actions = |verdict: Option<StageVerdict>| match verdict {
+            Some(StageVerdict::Allow) => {
                 [expressions(&Statement::Mark(TIER_ALLOWED)), vec![return_verdict()]].concat()
             }
             verdict => actions(verdict),
@@ -259,9 +260,9 @@ fn return_if_allowed() -> Rule {
 fn tier_rules(
     row: &PeerSet,
     tier: &PeerTier,
-    actions: impl Fn(Option<Judgement>) -> Vec<Attributes>,
+    actions: impl Fn(Option<StageVerdict>) -> Vec<Attributes>,
 ) -> Vec<Rule> {
-    let of_set = |(set, verdict): &(AddressSetId, Option<Judgement>)| {
+    let of_set = |(set, verdict): &(AddressSetId, Option<StageVerdict>)| {
         Family::ALL.map(|family| {
             let is_in = vec![in_set(&address_set_name(*set, family))];
             rule([peer_address(row.by_packet, row.direction, family), is_in, actions(*verdict)].concat())

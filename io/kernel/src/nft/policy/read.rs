@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judgement, Own, PeerSet,
-    PeerSetId, PeerTier, PolicyRow, Stage,
+    AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, Own, PeerSet, PeerSetId,
+    PeerTier, PolicyRow, Stage, StageVerdict,
 };
 use tartan_model::{Family, IfName};
 
@@ -94,7 +94,7 @@ pub(super) fn deny_counters(nft: &mut Nftables) -> Result<Vec<(Option<Direction>
             let is_match =
                 is_ours(rule) && wire::find(rule, NFTA_RULE_CHAIN).and_then(wire::text) == Some(chain);
             wire::find(data_of(rule, "counter").filter(|_| is_match)?, NFTA_COUNTER_PACKETS)
-                .and_then(wire::long)
+                .and_then(wire::be_u64)
         })?;
         counted.push((direction, packets.into_iter().fold(0, u64::saturating_add)));
     }
@@ -102,7 +102,7 @@ pub(super) fn deny_counters(nft: &mut Nftables) -> Result<Vec<(Option<Direction>
 }
 
 fn number(body: &[u8], kind: u16) -> Option<u32> {
-    wire::find(body, kind).and_then(wire::short)
+    wire::find(body, kind).and_then(wire::be_u32)
 }
 
 struct Reader<'a> {
@@ -198,7 +198,7 @@ impl Reader<'_> {
                     continue;
                 }
                 for element in self.elements(&set)?.unwrap_or_default() {
-                    self.add_row(read_binding(direction, &element).map(PolicyRow::Judged));
+                    self.add_row(read_binding(direction, &element).map(PolicyRow::AddressBinding));
                 }
             }
         }
@@ -252,7 +252,7 @@ impl Reader<'_> {
         for direction in Direction::ALL.into_iter().filter(|_| !stages.is_empty()) {
             for family in Family::ALL {
                 for element in self.elements(&hosts::failsafe_set(direction, family))?.unwrap_or_default() {
-                    self.add_row(read_failsafe(direction, &element).map(PolicyRow::Open));
+                    self.add_row(read_failsafe(direction, &element).map(PolicyRow::Failsafe));
                 }
             }
         }
@@ -268,7 +268,7 @@ impl Reader<'_> {
             self.found.is_damaged = true;
             return Ok(());
         };
-        let row = HostJudged { stage, direction, interface, own: Vec::new(), otherwise, about };
+        let row = HostBinding { stage, direction, interface, own: Vec::new(), otherwise, about };
         let (maps, chain) = hosts::link(&row);
         let is_same = self.take_chain(&chain);
         let to_identity = |nft_verdict: Option<&NftVerdict>| match nft_verdict {
@@ -280,7 +280,7 @@ impl Reader<'_> {
             let some = self.elements(map)?.and_then(|elements| read_ranges(elements, to_identity));
             own = own.zip(some).map(|(all, some)| [all, some].concat());
         }
-        self.add_row(own.filter(|_| is_same).map(|own| PolicyRow::HostJudged(HostJudged { own, ..row })));
+        self.add_row(own.filter(|_| is_same).map(|own| PolicyRow::HostBinding(HostBinding { own, ..row })));
         Ok(())
     }
 
@@ -342,7 +342,7 @@ impl Reader<'_> {
     /// comparing the chains.
     fn guess_peer_set(&self, id: PeerSetId, direction: Direction) -> Option<PeerSet> {
         let has = |set: String| self.sets.contains_key(&set);
-        let by_packet = has(peers::members_set(id, Judgement::Undecided, Family::Ipv4));
+        let by_packet = has(peers::members_set(id, StageVerdict::Undecided, Family::Ipv4));
         let (_, first) = self.chains.get(&peers::peer_set_chain(id, 0))?;
         let is_logged = first.first().is_some_and(|rule| data_of(rule, "log").is_some());
         // Count the rules that precede the tiers: logging, stray frames, and one rule per member set.

@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 
 use tartan_dataplane::nftables::{Field, Statement};
-use tartan_dataplane::policy::{Direction, Judgement, PeerSetId};
+use tartan_dataplane::policy::{Direction, PeerSetId, StageVerdict};
 use tartan_dataplane::{STRAY, TUNNEL_TAG};
 use tartan_model::{Family, Mac};
 
@@ -96,7 +96,7 @@ pub(super) fn group_membership() -> Rule {
 /// unless that pod's tag is among the allowed members.
 pub(super) fn by_receiver(peers: PeerSetId) -> [Rule; BY_RECEIVER] {
     let is_stray = || encode_statements(&[Statement::Marked(STRAY)]);
-    let is_allowed = vec![tag(), in_set(&members_set(peers, Judgement::Allow, Family::Ipv4))];
+    let is_allowed = vec![tag(), in_set(&members_set(peers, StageVerdict::Allow, Family::Ipv4))];
     [
         rule_if([is_stray(), is_allowed].concat(), return_verdict()),
         rule_if(is_stray(), goto(deny_chain(Direction::Egress))),

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, HostJudged, Identity, IdentityId, Judge, Judgement, PeerSet,
-    PeerSetId, PolicyKey, PolicyRow, Stage,
+    AddressSet, AddressSetId, Direction, HostBinding, Identity, IdentityId, PeerSet, PeerSetId, PolicyKey,
+    PolicyRow, PolicyTable, Stage, StageVerdict,
 };
 use tartan_dataplane::{Key, Notice, Row, Step};
 
@@ -48,17 +48,17 @@ impl<'a> RowChange<'a> {
     }
 
     /// Returns the previous table row, if this change applies to the row that describes the table itself.
-    fn old_table(&self) -> Option<&'a Judge> {
+    fn old_table(&self) -> Option<&'a PolicyTable> {
         match self.old {
-            Some(PolicyRow::Judge(table)) => Some(table),
+            Some(PolicyRow::Table(table)) => Some(table),
             _ => None,
         }
     }
 
     /// Returns the new table row, if this change writes the row that describes the table itself.
-    pub(super) fn table(&self) -> Option<&'a Judge> {
+    pub(super) fn table(&self) -> Option<&'a PolicyTable> {
         match self.new {
-            Some(PolicyRow::Judge(table)) => Some(table),
+            Some(PolicyRow::Table(table)) => Some(table),
             _ => None,
         }
     }
@@ -67,11 +67,11 @@ impl<'a> RowChange<'a> {
     /// the transaction has taken effect (`nft_set_commit_update`).
     pub(super) fn modifies_interval_set(&self) -> bool {
         self.new.into_iter().chain(self.old).any(|row| match row {
-            PolicyRow::AddressSet(_) | PolicyRow::HostJudged(_) | PolicyRow::Open(_) => true,
+            PolicyRow::AddressSet(_) | PolicyRow::HostBinding(_) | PolicyRow::Failsafe(_) => true,
             PolicyRow::Identity(row) => !row.ports.is_empty(),
             PolicyRow::PeerSet(row) => !row.ranges.is_empty(),
-            PolicyRow::Judge(_)
-            | PolicyRow::Judged(_)
+            PolicyRow::Table(_)
+            | PolicyRow::AddressBinding(_)
             | PolicyRow::Own(_)
             | PolicyRow::Station(_)
             | PolicyRow::PeerSetEntry(_) => false,
@@ -83,18 +83,18 @@ impl<'a> RowChange<'a> {
     }
 
     pub(super) fn removes_table(&self) -> bool {
-        matches!((self.new, self.old), (None, Some(PolicyRow::Judge(_))))
+        matches!((self.new, self.old), (None, Some(PolicyRow::Table(_))))
     }
 
     /// Returns the notification that describes the row after this change is committed.
     pub(super) fn notice(&self) -> Notice {
         match (self.new, self.old) {
-            (Some(PolicyRow::Judge(table)), _) => {
-                let table = Judge { intact: true, ..table.clone() };
-                Notice::Is(Row::Policy(PolicyRow::Judge(table)))
+            (Some(PolicyRow::Table(table)), _) => {
+                let table = PolicyTable { intact: true, ..table.clone() };
+                Notice::Is(Row::Policy(PolicyRow::Table(table)))
             }
             (Some(row), _) => Notice::Is(Row::Policy(row.clone())),
-            (None, old) => Notice::Gone(Key::Policy(old.map_or(PolicyKey::Judge, PolicyRow::key))),
+            (None, old) => Notice::Gone(Key::Policy(old.map_or(PolicyKey::Table, PolicyRow::key))),
         }
     }
 }
@@ -158,7 +158,7 @@ pub(super) fn recreate(
     for (key, row) in &rows {
         let origin = origins.get(key).map_or(Origin::ExistingRow, |number| Origin::Step(*number));
         match row {
-            PolicyRow::Judge(table) => writer.table(origin, table, mode.flags, None),
+            PolicyRow::Table(table) => writer.table(origin, table, mode.flags, None),
             row => writer.put(origin, row, None),
         }
     }
@@ -169,13 +169,13 @@ pub(super) fn recreate(
 /// one that denies everything, so that the table fails closed until the row is repaired. Rows of stages that are no
 /// longer in use are dropped.
 fn fill_missing_rows(rows: &mut BTreeMap<PolicyKey, PolicyRow>) {
-    let stages = match rows.get(&PolicyKey::Judge) {
-        Some(PolicyRow::Judge(table)) => table.stages.clone(),
+    let stages = match rows.get(&PolicyKey::Table) {
+        Some(PolicyRow::Table(table)) => table.stages.clone(),
         _ => BTreeSet::new(),
     };
     rows.retain(|key, _| match key {
-        PolicyKey::HostJudged(stage, ..) => stages.contains(stage),
-        PolicyKey::Open(..) => !stages.is_empty(),
+        PolicyKey::HostBinding(stage, ..) => stages.contains(stage),
+        PolicyKey::Failsafe(..) => !stages.is_empty(),
         _ => true,
     });
     let wanted = rows.values().flat_map(identities_of);
@@ -216,15 +216,15 @@ fn fill_missing_rows(rows: &mut BTreeMap<PolicyKey, PolicyRow>) {
 
 /// Returns a peer set that denies every peer.
 fn deny_all(id: PeerSetId, direction: Direction, by_packet: bool) -> PolicyRow {
-    let (ranges, tiers, otherwise) = (Vec::new(), Vec::new(), Judgement::Deny);
+    let (ranges, tiers, otherwise) = (Vec::new(), Vec::new(), StageVerdict::Deny);
     PolicyRow::PeerSet(PeerSet { id, direction, by_packet, is_logged: false, ranges, otherwise, tiers })
 }
 
 /// Returns the identities that a row refers to, with their stage and direction.
 fn identities_of(row: &PolicyRow) -> Vec<(IdentityId, Stage, Direction)> {
     match row {
-        PolicyRow::Judged(row) => vec![(row.identity, Stage::Local, row.direction)],
-        PolicyRow::HostJudged(row) => row.identities().map(|id| (id, row.stage, row.direction)).collect(),
+        PolicyRow::AddressBinding(row) => vec![(row.identity, Stage::Local, row.direction)],
+        PolicyRow::HostBinding(row) => row.identities().map(|id| (id, row.stage, row.direction)).collect(),
         _ => Vec::new(),
     }
 }
@@ -236,7 +236,7 @@ struct Writer {
 impl Writer {
     /// Writes the table and its static sets and chains. If those are intact and the stages are unchanged, writes only
     /// the epoch, which appears in one set and one rule.
-    fn table(&mut self, origin: Origin, table: &Judge, flags: u32, old: Option<&Judge>) {
+    fn table(&mut self, origin: Origin, table: &PolicyTable, flags: u32, old: Option<&PolicyTable>) {
         let txn = &mut self.txn;
         if old.is_some_and(|old| old.intact && old.stages == table.stages) {
             txn.begin(origin);
@@ -266,8 +266,8 @@ impl Writer {
     }
 
     /// Deletes the chains and sets of host endpoint stages that are no longer in use.
-    fn remove_unused_stages(&mut self, origin: Origin, table: &Judge, old: &Judge) {
-        let objects_of = |table: &Judge| {
+    fn remove_unused_stages(&mut self, origin: Origin, table: &PolicyTable, old: &PolicyTable) {
+        let objects_of = |table: &PolicyTable| {
             let points = EvaluationPoint::of(&table.stages);
             let chains = layout::chains(table.epoch, &table.stages).into_iter();
             let chains = chains.chain(points.map(EvaluationPoint::default_chain)).map(|chain| chain.name);
@@ -291,11 +291,11 @@ impl Writer {
     fn put(&mut self, origin: Origin, row: &PolicyRow, old: Option<&PolicyRow>) {
         match row {
             // The caller has already written the table row.
-            PolicyRow::Judge(_) => {}
+            PolicyRow::Table(_) => {}
             PolicyRow::AddressSet(row) => self.put_addresses(origin, row, old),
             PolicyRow::PeerSet(row) => self.put_peer_set(origin, row, old),
             PolicyRow::Identity(row) => self.put_identity(origin, row, old),
-            PolicyRow::HostJudged(row) => self.put_host_endpoint(origin, row),
+            PolicyRow::HostBinding(row) => self.put_host_endpoint(origin, row),
             _ => {
                 if let Some(old) = old {
                     self.elements(origin, false, old);
@@ -366,7 +366,7 @@ impl Writer {
     }
 
     /// Writes a host endpoint. It has few addresses, so its maps are rewritten completely.
-    fn put_host_endpoint(&mut self, origin: Origin, row: &HostJudged) {
+    fn put_host_endpoint(&mut self, origin: Origin, row: &HostBinding) {
         let (maps, chain) = hosts::link(row);
         self.txn.begin(origin);
         for map in &maps {
@@ -379,7 +379,7 @@ impl Writer {
 
     fn remove(&mut self, origin: Origin, row: &PolicyRow) {
         match row {
-            PolicyRow::Judge(_) => {}
+            PolicyRow::Table(_) => {}
             PolicyRow::AddressSet(row) => {
                 self.txn.begin(origin);
                 peers::address_sets(row.id).iter().for_each(|set| self.txn.delete_set(&set.name));
@@ -396,15 +396,15 @@ impl Writer {
                 self.txn.delete_chain(&peers::identity_chain(row.stage, row.direction, row.id));
                 PortMap::of(row).iter().for_each(|map| self.txn.delete_set(&map.name(row.id)));
             }
-            PolicyRow::HostJudged(row) => self.remove_host_endpoint(origin, row),
+            PolicyRow::HostBinding(row) => self.remove_host_endpoint(origin, row),
             _ => self.elements(origin, false, row),
         }
     }
 
     /// Removes a host endpoint. The default chain, which serves all other links, is reset instead of deleted.
-    fn remove_host_endpoint(&mut self, origin: Origin, row: &HostJudged) {
+    fn remove_host_endpoint(&mut self, origin: Origin, row: &HostBinding) {
         let (maps, chain) = hosts::link(row);
-        let without_addresses = HostJudged { own: Vec::new(), ..row.clone() };
+        let without_addresses = HostBinding { own: Vec::new(), ..row.clone() };
         host_endpoint(&without_addresses)
             .into_iter()
             .for_each(|element| self.txn.element(origin, false, element));
@@ -422,17 +422,17 @@ impl Writer {
         match row {
             // If the peer set does not exist, its nftables sets do not either, and the kernel rejects the element.
             PolicyRow::PeerSetEntry(row) => self.txn.element(origin, add, member(row)),
-            PolicyRow::Judged(row) => self.txn.element(origin, add, binding(row)),
+            PolicyRow::AddressBinding(row) => self.txn.element(origin, add, binding(row)),
             PolicyRow::Own(row) => {
                 local_pod(row).into_iter().for_each(|element| self.txn.element(origin, add, element));
             }
             PolicyRow::Station(mac) => self.txn.element(origin, add, station(*mac)),
-            PolicyRow::Open(row) => self.txn.element(origin, add, failsafe(row)),
-            PolicyRow::Judge(_)
+            PolicyRow::Failsafe(row) => self.txn.element(origin, add, failsafe(row)),
+            PolicyRow::Table(_)
             | PolicyRow::AddressSet(_)
             | PolicyRow::PeerSet(_)
             | PolicyRow::Identity(_)
-            | PolicyRow::HostJudged(_) => {}
+            | PolicyRow::HostBinding(_) => {}
         }
     }
 }

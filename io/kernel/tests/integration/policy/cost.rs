@@ -8,7 +8,7 @@ use tartan_dataplane::{Row, Step};
 use tartan_kernel::Kernel;
 
 use super::fixtures::{binding, create_all, identity, local_pod, member, peer_set, policy_table};
-use crate::common::{Scratch, change, done, remove};
+use crate::common::{Scratch, apply_ok, change, remove};
 
 fn address(number: u32) -> String {
     std::net::Ipv4Addr::from(0x0a00_0000 + number).to_string()
@@ -22,7 +22,7 @@ fn fill(kernel: &mut Kernel, members: u32, pods: u32) {
     rows.extend((0..pods).map(|number| binding(Ingress, &address(1 << 20 | number), 3)));
     rows.extend((0..pods).map(|number| local_pod(&address(1 << 20 | number))));
     let started = Instant::now();
-    done(kernel, &create_all(&rows));
+    apply_ok(kernel, &create_all(&rows));
     println!("{members} members, {pods} pods: made in {:?}", started.elapsed());
 }
 
@@ -47,7 +47,7 @@ fn replace(kernel: &mut Kernel, round: u64) {
         Step::Create { row: member(1, &number(500_000 + round)) },
         remove(member(1, &number(round))),
     ];
-    done(kernel, &steps);
+    apply_ok(kernel, &steps);
     kernel.poll_events();
 }
 
@@ -73,16 +73,16 @@ fn costs_by_size() {
         let (median, max) = measure(|round| replace(&mut kernel, round));
         println!("  one member and the epoch: {median:?}, at most {max:?}");
         let (median, max) = measure(|round| {
-            done(&mut kernel, &[change(&policy_table(41 + round), &policy_table(42 + round))])
+            apply_ok(&mut kernel, &[change(&policy_table(41 + round), &policy_table(42 + round))])
         });
         println!("  the epoch: {median:?}, at most {max:?}");
         let put = |round: u64| member(1, &address(600_000 + round as u32));
-        let (median, max) = measure(|round| done(&mut kernel, &[Step::Create { row: put(round) }]));
+        let (median, max) = measure(|round| apply_ok(&mut kernel, &[Step::Create { row: put(round) }]));
         println!("  one member: {median:?}, at most {max:?}");
         let pod = |round: u64| address(1 << 22 | round as u32);
         let (median, max) = measure(|round| {
             let rows: [Row; 2] = [binding(Ingress, &pod(round), 3), local_pod(&pod(round))];
-            done(&mut kernel, &create_all(&rows));
+            apply_ok(&mut kernel, &create_all(&rows));
         });
         println!("  a pod: {median:?}, at most {max:?}");
         let started = Instant::now();

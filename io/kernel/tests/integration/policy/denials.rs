@@ -14,7 +14,7 @@ use super::fixtures::{
     CLIENT, Flow, OTHER, SERVER, Topology, binding, create_all, identity, ip, is_denied, local_pod, member,
     peer_set, policy_table,
 };
-use crate::common::{change, done, remove};
+use crate::common::{apply_ok, change, remove};
 
 /// How long to wait for a logged packet. The target is 100 ms; the rest is a margin for busy machines.
 const LOG_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,7 +57,7 @@ fn denied_packets_are_logged_promptly() {
     assert_eq!(kernel.denied_by_policies().unwrap(), [(Some(Ingress), 0), (Some(Egress), 0), (None, 0)]);
     let mut log = DenialLog::open_in(net.router.fd()).unwrap();
     assert!(DenialLog::open_in(net.router.fd()).is_err(), "the log allows only one reader");
-    done(&mut kernel, &create_all(&deny_all_ingress()));
+    apply_ok(&mut kernel, &create_all(&deny_all_ingress()));
     for (family, header) in [(0, 20), (1, 40)] {
         let (client, server) = (ip(CLIENT[family]), ip(SERVER[family]));
         let denial = Denial {
@@ -110,14 +110,14 @@ fn denied_reply_is_logged_with_its_own_addresses() {
         identity(3, Egress, &[], 1),
         local_pod(client),
     ];
-    done(&mut kernel, &create_all(&rows));
-    done(&mut kernel, &create_all(&[binding(Egress, client, 3)]));
+    apply_ok(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&[binding(Egress, client, 3)]));
     let mut flow = Flow::new(&net, client, server, 9000);
     assert!(flow.is_cut(), "the server receives but does not reply");
     let mut buffer = [0; 64];
     let (_, from) = to_server.recv_from(&mut buffer).unwrap();
     assert!(wait_for_denial(&mut log, |_| true).is_none(), "nothing is denied yet");
-    done(&mut kernel, &[change(&policy_table(0), &policy_table(1)), remove(member(1, server))]);
+    apply_ok(&mut kernel, &[change(&policy_table(0), &policy_table(1)), remove(member(1, server))]);
     to_server.send_to(b"late", from).unwrap();
     let late = wait_for_denial(&mut log, |logged| logged.source == ip(server)).expect("the reply is logged");
     assert_eq!((late.direction, late.destination), (Egress, from.ip()));
@@ -130,7 +130,7 @@ fn flood_is_fully_counted_and_partly_logged() {
     let net = Topology::new();
     let mut kernel = net.router.kernel();
     let mut log = DenialLog::open_in(net.router.fd()).unwrap();
-    done(&mut kernel, &create_all(&deny_all_ingress()));
+    apply_ok(&mut kernel, &create_all(&deny_all_ingress()));
     let socket = super::fixtures::socket(&net.client, OTHER[0], 0);
     for port in 1..=5000u16 {
         socket.send_to(b"flood", (SERVER[0], port)).unwrap();

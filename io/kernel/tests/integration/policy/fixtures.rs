@@ -8,8 +8,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, Epoch, HostJudged, Identity, IdentityId, Judge, Judged, Judgement,
-    Open, Own, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PortClass, Stage,
+    AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
+    IdentityId, Own, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PolicyTable, PortClass, Stage,
+    StageVerdict,
 };
 use tartan_dataplane::{Row, Step};
 use tartan_kernel::netns;
@@ -27,18 +28,18 @@ pub(crate) fn policy_table(epoch: u64) -> Row {
 /// Returns the table row with the given host endpoint stages enabled.
 pub(crate) fn table_with_stages(epoch: u64, stages: &[Stage]) -> Row {
     let (epoch, stages) = (Epoch::of(epoch), stages.iter().copied().collect());
-    Row::Policy(PolicyRow::Judge(Judge { intact: true, epoch, stages }))
+    Row::Policy(PolicyRow::Table(PolicyTable { intact: true, epoch, stages }))
 }
 
 /// Returns a peer set that denies every peer except its members and the `allowed` ranges.
 pub(crate) fn peer_set(id: u64, direction: Direction, allowed: &[(&str, &str)]) -> Row {
-    let range = |(first, last): &(&str, &str)| (ip(first), ip(last), Judgement::Allow);
+    let range = |(first, last): &(&str, &str)| (ip(first), ip(last), StageVerdict::Allow);
     let ranges = allowed.iter().map(range).collect();
-    Row::Policy(PolicyRow::PeerSet(PeerSet { ranges, ..uniform_peers(id, direction, Judgement::Deny) }))
+    Row::Policy(PolicyRow::PeerSet(PeerSet { ranges, ..uniform_peers(id, direction, StageVerdict::Deny) }))
 }
 
 /// Returns a peer set that gives every peer the same verdict.
-pub(crate) fn uniform_peers(id: u64, direction: Direction, otherwise: Judgement) -> PeerSet {
+pub(crate) fn uniform_peers(id: u64, direction: Direction, otherwise: StageVerdict) -> PeerSet {
     PeerSet {
         id: PeerSetId(id),
         direction,
@@ -52,9 +53,9 @@ pub(crate) fn uniform_peers(id: u64, direction: Direction, otherwise: Judgement)
 
 /// Returns a peer set that allows only the addresses in the given address set.
 pub(crate) fn peer_set_allowing(id: u64, direction: Direction, set: u64) -> Row {
-    let steps = vec![(AddressSetId(set), Some(Judgement::Allow))];
-    let tiers = vec![PeerTier { steps, end: Some(Judgement::Deny) }];
-    Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(id, direction, Judgement::Deny) }))
+    let steps = vec![(AddressSetId(set), Some(StageVerdict::Allow))];
+    let tiers = vec![PeerTier { steps, end: Some(StageVerdict::Deny) }];
+    Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(id, direction, StageVerdict::Deny) }))
 }
 
 pub(crate) fn addresses(id: u64, ranges: &[(&str, &str)]) -> Row {
@@ -64,7 +65,7 @@ pub(crate) fn addresses(id: u64, ranges: &[(&str, &str)]) -> Row {
 
 /// Returns a host endpoint that assigns an identity to a link, or to all other links if `link` is `None`.
 pub(crate) fn host_endpoint(stage: Stage, direction: Direction, link: Option<&str>, identity: u64) -> Row {
-    Row::Policy(PolicyRow::HostJudged(HostJudged {
+    Row::Policy(PolicyRow::HostBinding(HostBinding {
         stage,
         direction,
         interface: link.map(|link| link.parse().unwrap()),
@@ -75,11 +76,16 @@ pub(crate) fn host_endpoint(stage: Stage, direction: Direction, link: Option<&st
 }
 
 pub(crate) fn failsafe(direction: Direction, peers: &str, protocol: u8, port: Option<u16>) -> Row {
-    Row::Policy(PolicyRow::Open(Open { direction, peers: peers.parse().unwrap(), protocol, port }))
+    Row::Policy(PolicyRow::Failsafe(FailsafeRule {
+        direction,
+        peers: peers.parse().unwrap(),
+        protocol,
+        port,
+    }))
 }
 
 pub(crate) fn member(peers: u64, address: &str) -> Row {
-    let judgement = Judgement::Allow;
+    let judgement = StageVerdict::Allow;
     Row::Policy(PolicyRow::PeerSetEntry(PeerSetEntry {
         set: PeerSetId(peers),
         address: ip(address),
@@ -123,7 +129,7 @@ pub(crate) fn at_stage(stage: Stage, mut row: Row) -> Row {
 pub(crate) fn binding(direction: Direction, address: &str, identity: u64) -> Row {
     let (address, identity) = (ip(address), IdentityId(identity));
     let about = "shop/web-0".into();
-    Row::Policy(PolicyRow::Judged(Judged { direction, address, identity, about }))
+    Row::Policy(PolicyRow::AddressBinding(AddressBinding { direction, address, identity, about }))
 }
 
 pub(crate) fn local_pod(address: &str) -> Row {

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::Direction::{self, Egress, Ingress};
-use tartan_dataplane::policy::{Judgement, PeerSet, PolicyRow, Stage};
+use tartan_dataplane::policy::{PeerSet, PolicyRow, Stage, StageVerdict};
 use tartan_kernel::netns;
 
 use super::fixtures::{
     CLIENT, Flow, OTHER, SERVER, Topology, at_stage, create_all, failsafe, host_endpoint, identity, ip,
     is_denied, local_pod, nft, passes, peer_set, serve_in, socket, table_with_stages, uniform_peers,
 };
-use crate::common::{change, done, remove};
+use crate::common::{apply_ok, change, remove};
 
 // The router's addresses on the client's link and on the server's link.
 const ROUTER: [&str; 2] = ["10.1.0.1", "fd00:1::1"];
 const ROUTER_AT_SERVER: [&str; 2] = ["10.2.0.1", "fd00:2::1"];
 
 /// Returns a peer set that gives every peer the same verdict.
-fn all(id: u64, direction: Direction, verdict: Judgement) -> Row {
+fn all(id: u64, direction: Direction, verdict: StageVerdict) -> Row {
     Row::Policy(PolicyRow::PeerSet(uniform_peers(id, direction, verdict)))
 }
 
 /// Returns a peer set that gives every peer the same verdict, for the stages that match on packet headers.
-fn by_packet(id: u64, direction: Direction, verdict: Judgement) -> Row {
+fn by_packet(id: u64, direction: Direction, verdict: StageVerdict) -> Row {
     let row = PeerSet { by_packet: true, ..uniform_peers(id, direction, verdict) };
     Row::Policy(PolicyRow::PeerSet(row))
 }
@@ -37,8 +37,8 @@ fn local(epoch: u64) -> Vec<Row> {
         table_with_stages(epoch, &[Stage::Local]),
         peer_set(1, Ingress, &[]),
         peer_set(2, Egress, &[]),
-        all(3, Ingress, Judgement::Allow),
-        all(4, Egress, Judgement::Allow),
+        all(3, Ingress, StageVerdict::Allow),
+        all(4, Egress, StageVerdict::Allow),
         identity(5, Ingress, &[(8080, 8080, 3)], 1),
         identity(6, Egress, &[(8080, 8080, 4)], 2),
         host_endpoint(Stage::Local, Ingress, Some("c"), 5),
@@ -57,7 +57,7 @@ fn local_stage_filters_ingress_and_egress() {
         serve_in(&net.router, ROUTER_AT_SERVER[family], 8081);
         [22, 8080, 8081].iter().for_each(|port| net.serve(SERVER[family], *port));
     }
-    done(&mut kernel, &create_all(&local(0)));
+    apply_ok(&mut kernel, &create_all(&local(0)));
     for family in 0..2 {
         let (client, server, router) = (CLIENT[family], SERVER[family], ROUTER[family]);
         assert!(passes(&net, client, router, 8080) && passes(&net, client, router, 22));
@@ -100,11 +100,11 @@ fn node_egress_is_evaluated_after_dnat() {
     let rows = [
         table_with_stages(0, &[Stage::Local]),
         peer_set(1, Egress, &[]),
-        all(2, Egress, Judgement::Allow),
+        all(2, Egress, StageVerdict::Allow),
         identity(3, Egress, &[(8080, 8080, 2)], 1),
         host_endpoint(Stage::Local, Egress, Some("s"), 3),
     ];
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     for family in 0..2 {
         assert!(opened(family, 53).passes(), "DNAT to port 8080");
         assert!(opened(family, 54).is_cut(), "DNAT to port 8081");
@@ -118,18 +118,18 @@ fn reply_is_evaluated_as_its_connection() {
     let mut kernel = net.router.kernel();
     let server_socket = socket(&net.router, ROUTER[0], 8080);
     server_socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-    done(&mut kernel, &create_all(&local(0)));
+    apply_ok(&mut kernel, &create_all(&local(0)));
     let client_socket = socket(&net.client, CLIENT[0], 0);
     client_socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     client_socket.send_to(b"call", SocketAddr::new(ip(ROUTER[0]), 8080)).unwrap();
     let mut buffer = [0; 64];
     let (_, from) = server_socket.recv_from(&mut buffer).unwrap();
-    done(&mut kernel, &[change(&local(0)[0], &local(1)[0])]);
+    apply_ok(&mut kernel, &[change(&local(0)[0], &local(1)[0])]);
     server_socket.send_to(b"late", from).unwrap();
     let answered = client_socket.recv(&mut buffer);
     assert_eq!(answered.unwrap(), 4, "ingress allows the connection, so egress policy does not apply");
     let closed = identity(5, Ingress, &[], 1);
-    done(&mut kernel, &[change(&local(1)[0], &local(2)[0]), change(&local(1)[5], &closed)]);
+    apply_ok(&mut kernel, &[change(&local(1)[0], &local(2)[0]), change(&local(1)[5], &closed)]);
     server_socket.send_to(b"too late", from).ok();
     client_socket.set_read_timeout(Some(Duration::from_millis(250))).unwrap();
     assert!(client_socket.recv(&mut buffer).is_err(), "revoking access cuts the connection");
@@ -144,24 +144,24 @@ fn forwarded_traffic_is_evaluated_on_both_links() {
         table_with_stages(0, &[Stage::Local, Stage::Forwarded]),
         peer_set(1, Ingress, &[("10.1.0.2", "10.1.0.2"), ("fd00:1::2", "fd00:1::2")]),
         peer_set(2, Egress, &[]),
-        all(3, Egress, Judgement::Allow),
+        all(3, Egress, StageVerdict::Allow),
         at_stage(Stage::Forwarded, identity(4, Ingress, &[], 1)),
         at_stage(Stage::Forwarded, identity(5, Egress, &[(8080, 8080, 3)], 2)),
         host_endpoint(Stage::Forwarded, Ingress, Some("c"), 4),
         host_endpoint(Stage::Forwarded, Egress, Some("s"), 5),
     ];
     SERVER.iter().for_each(|server| [8080, 8081].iter().for_each(|port| net.serve(server, *port)));
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
         assert!(passes(&net, client, server, 8080));
         assert!(is_denied(&net, other, server, 8080), "denied on the input link");
         assert!(is_denied(&net, client, server, 8081), "denied on the output link");
-        done(&mut kernel, &create_all(&[local_pod(other)]));
+        apply_ok(&mut kernel, &create_all(&[local_pod(other)]));
         assert!(passes(&net, other, server, 8080), "a pod's link is not a host endpoint");
-        done(&mut kernel, &create_all(&[local_pod(server)]));
+        apply_ok(&mut kernel, &create_all(&[local_pod(server)]));
         assert!(passes(&net, other, server, 8081));
-        done(&mut kernel, &[remove(local_pod(other)), remove(local_pod(server))]);
+        apply_ok(&mut kernel, &[remove(local_pod(other)), remove(local_pod(server))]);
     }
 }
 
@@ -184,9 +184,9 @@ fn pre_dnat_stage_matches_original_destination() {
     let rows = [
         table(0),
         peer_set(1, Ingress, &[]),
-        by_packet(2, Ingress, Judgement::Allow),
-        by_packet(3, Ingress, Judgement::Undecided),
-        by_packet(4, Ingress, Judgement::Deny),
+        by_packet(2, Ingress, StageVerdict::Allow),
+        by_packet(3, Ingress, StageVerdict::Undecided),
+        by_packet(4, Ingress, StageVerdict::Deny),
         at_stage(Stage::Forwarded, identity(5, Ingress, &[], 1)),
         at_stage(Stage::BeforeDnat, identity(6, Ingress, &[(53, 53, 2), (55, 55, 4)], 3)),
         host_endpoint(Stage::Forwarded, Ingress, Some("c"), 5),
@@ -194,14 +194,14 @@ fn pre_dnat_stage_matches_original_destination() {
     ];
     let server_socket = socket(&net.server, SERVER[0], 8080);
     server_socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     let client_socket = socket(&net.client, CLIENT[0], 0);
     let call = |port| client_socket.send_to(b"call", SocketAddr::new(ip("10.9.9.9"), port)).unwrap();
     let mut buffer = [0; 64];
     client_socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     call(53);
     let (_, from) = server_socket.recv_from(&mut buffer).unwrap();
-    done(&mut kernel, &[change(&table(0), &table(1))]);
+    apply_ok(&mut kernel, &[change(&table(0), &table(1))]);
     // Send two replies: the first must not mark the connection as evaluated, nor cause the second to be dropped.
     for _ in 0..2 {
         server_socket.send_to(b"late", from).unwrap();
@@ -214,7 +214,7 @@ fn pre_dnat_stage_matches_original_destination() {
         assert!(server_socket.recv_from(&mut buffer).is_err(), "{port}");
     }
     let deny_all = at_stage(Stage::BeforeDnat, identity(6, Ingress, &[], 4));
-    done(&mut kernel, &[change(&table(1), &table(2)), change(&rows[6], &deny_all)]);
+    apply_ok(&mut kernel, &[change(&table(1), &table(2)), change(&rows[6], &deny_all)]);
     server_socket.send_to(b"late", from).unwrap();
     client_socket.recv(&mut buffer).unwrap();
     call(53);
@@ -231,24 +231,24 @@ fn untracked_stage_evaluates_every_packet() {
         let (client, server) = (CLIENT[family], SERVER[family]);
         let rows = [
             table_with_stages(0, &[Stage::Local, Stage::Untracked]),
-            by_packet(1, Ingress, Judgement::Deny),
-            by_packet(2, Ingress, Judgement::Allow),
+            by_packet(1, Ingress, StageVerdict::Deny),
+            by_packet(2, Ingress, StageVerdict::Allow),
             at_stage(Stage::Untracked, identity(3, Ingress, &[(8080, 8080, 2)], 1)),
             host_endpoint(Stage::Untracked, Ingress, Some("c"), 3),
         ];
-        done(&mut kernel, &create_all(&rows));
+        apply_ok(&mut kernel, &create_all(&rows));
         assert!(passes(&net, client, server, 8080));
         assert!(is_denied(&net, client, server, 7));
         let answers = [
             at_stage(Stage::Untracked, identity(4, Ingress, &[], 1)),
             host_endpoint(Stage::Untracked, Ingress, Some("s"), 4),
         ];
-        done(&mut kernel, &create_all(&answers));
+        apply_ok(&mut kernel, &create_all(&answers));
         assert!(is_denied(&net, client, server, 8080), "replies are evaluated separately");
         let is_open = failsafe(Egress, &format!("{server}/{}", [32, 128][family]), 17, Some(8080));
-        done(&mut kernel, &create_all(&[is_open]));
+        apply_ok(&mut kernel, &create_all(&[is_open]));
         assert!(passes(&net, client, server, 8080), "replies from a failsafe port pass");
-        done(&mut kernel, &[remove(rows[0].clone())]);
+        apply_ok(&mut kernel, &[remove(rows[0].clone())]);
     }
     let read = || fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap();
     let text = netns::run_in(net.router.fd(), read).unwrap();

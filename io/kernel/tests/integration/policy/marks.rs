@@ -10,7 +10,7 @@ use super::fixtures::{
     CLIENT, Flow, SERVER, Topology, binding, create_all, identity, local_pod, member, nft, peer_set,
     policy_table,
 };
-use crate::common::{change, done, remove};
+use crate::common::{apply_ok, change, remove};
 
 /// Returns the conntrack marks of all UDP connections on the router.
 fn marks(net: &Topology) -> Vec<u32> {
@@ -36,7 +36,7 @@ fn rows(epoch: u64) -> Vec<tartan_dataplane::Row> {
 fn old_marks_are_cleared_before_epochs_are_reused() {
     let net = Topology::new();
     let mut kernel = net.router.kernel();
-    done(&mut kernel, &create_all(&rows(0)));
+    apply_ok(&mut kernel, &create_all(&rows(0)));
     // Set mark bits as another program would. They must be preserved.
     let (added, text) = nft(&net.router, &["add", "table", "inet", "others"]);
     assert!(added, "{text}");
@@ -62,13 +62,13 @@ fn old_marks_are_cleared_before_epochs_are_reused() {
     assert_eq!(count_marked(first), 4, "{:x?}", marks(&net));
     // When the epoch leaves the lower half of its range, the marks of that half stay until the epoch re-enters it.
     let (upper, lower) = (0x4000, 5);
-    done(&mut kernel, &[change(&policy_table(0), &policy_table(upper))]);
+    apply_ok(&mut kernel, &[change(&policy_table(0), &policy_table(upper))]);
     let after = flows(2);
     assert_eq!(count_marked(Epoch::of(upper).mark() | 0x8000_0005), 2);
     assert_eq!(count_marked(first), 4);
-    done(&mut kernel, &[change(&policy_table(upper), &policy_table(upper + 1))]);
+    apply_ok(&mut kernel, &[change(&policy_table(upper), &policy_table(upper + 1))]);
     assert_eq!(count_marked(first), 4);
-    done(&mut kernel, &[change(&policy_table(upper + 1), &policy_table(lower))]);
+    apply_ok(&mut kernel, &[change(&policy_table(upper + 1), &policy_table(lower))]);
     assert_eq!(count_marked(first), 0);
     assert_eq!(count_marked(0x8000_0005), 4, "{:x?}", marks(&net));
     assert_eq!(count_marked(Epoch::of(upper).mark() | 0x8000_0005), 2);
@@ -76,9 +76,9 @@ fn old_marks_are_cleared_before_epochs_are_reused() {
     assert!(before.iter_mut().all(Flow::passes));
     assert_eq!(count_marked(Epoch::of(lower).mark() | 0x8000_0005), 4);
     // Recreating the table clears the epoch from all marks.
-    done(&mut kernel, &[remove(policy_table(lower))]);
+    apply_ok(&mut kernel, &[remove(policy_table(lower))]);
     let without: Vec<_> = rows(upper).into_iter().filter(|row| *row != member(1, CLIENT[0])).collect();
-    done(&mut kernel, &create_all(&without));
+    apply_ok(&mut kernel, &create_all(&without));
     assert!(marks(&net).iter().all(|mark| mark & 0x7fff_0000 == 0), "{:x?}", marks(&net));
     drop(after);
     for (number, flow) in before.iter_mut().enumerate() {

@@ -1,14 +1,14 @@
 //! Tests that the policy table allows and denies real traffic between pods.
 
 use tartan_dataplane::policy::Direction::{Egress, Ingress};
-use tartan_dataplane::policy::{AddressSetId, Judgement, PeerSet, PeerTier, PolicyRow};
+use tartan_dataplane::policy::{AddressSetId, PeerSet, PeerTier, PolicyRow, StageVerdict};
 use tartan_dataplane::{Row, Step};
 
 use super::fixtures::{
     CLIENT, Flow, OTHER, SERVER, Topology, addresses, binding, create_all, identity, is_denied, local_pod,
     member, nft, passes, peer_set, policy_table, uniform_peers,
 };
-use crate::common::{change, done, remove};
+use crate::common::{apply_ok, change, remove};
 
 /// The server accepts one client on one port, and nothing from the other client.
 #[test]
@@ -28,7 +28,7 @@ fn ingress_allows_only_listed_clients_and_ports() {
     rows.extend(CLIENT.map(|client| member(1, client)));
     rows.extend(SERVER.map(|server| binding(Ingress, server, 3)));
     rows.extend(SERVER.map(local_pod));
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
         assert!(passes(&net, client, server, 8080));
@@ -60,7 +60,7 @@ fn egress_allows_only_listed_servers_and_ports() {
     for client in CLIENT {
         rows.extend([binding(Egress, client, 3), binding(Ingress, client, 4), local_pod(client)]);
     }
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
         assert!(passes(&net, client, server, 8080));
@@ -86,21 +86,21 @@ fn revoking_access_cuts_established_flow() {
             binding(Ingress, server, 3),
             local_pod(server),
         ];
-        done(&mut kernel, &create_all(&rows));
+        apply_ok(&mut kernel, &create_all(&rows));
         let (mut stays, mut ends) =
             (Flow::new(&net, client, server, 8080), Flow::new(&net, other, server, 8080));
         assert!(stays.passes(), "{client}");
         assert!(ends.passes(), "{other}");
-        done(&mut kernel, &[change(&policy_table(0), &policy_table(1)), remove(member(1, other))]);
+        apply_ok(&mut kernel, &[change(&policy_table(0), &policy_table(1)), remove(member(1, other))]);
         assert!(stays.passes() && ends.is_cut());
         // Until the epoch advances, an established connection is not re-evaluated.
-        done(&mut kernel, &[remove(member(1, client))]);
+        apply_ok(&mut kernel, &[remove(member(1, client))]);
         assert!(stays.passes());
-        done(&mut kernel, &[change(&policy_table(1), &policy_table(2))]);
+        apply_ok(&mut kernel, &[change(&policy_table(1), &policy_table(2))]);
         assert!(stays.is_cut());
-        done(&mut kernel, &create_all(&[member(1, client)]));
+        apply_ok(&mut kernel, &create_all(&[member(1, client)]));
         assert!(stays.passes());
-        done(&mut kernel, &[remove(policy_table(2))]);
+        apply_ok(&mut kernel, &[remove(policy_table(2))]);
         assert!(ends.passes(), "all traffic passes without the table");
     }
 }
@@ -134,7 +134,7 @@ fn dnat_flow_is_evaluated_by_its_backend() {
                 binding(Egress, client, 3),
                 local_pod(client),
             ];
-            done(&mut kernel, &create_all(&rows));
+            apply_ok(&mut kernel, &create_all(&rows));
             let has_expected_verdict = || match expected {
                 true => passes(&net, client, service, 53),
                 false => is_denied(&net, client, service, 53),
@@ -147,9 +147,9 @@ fn dnat_flow_is_evaluated_by_its_backend() {
                 identity(5, Ingress, &[(8080, 8080, 4)], 4),
                 binding(Ingress, server, 5),
             ];
-            done(&mut kernel, &create_all(&rows));
+            apply_ok(&mut kernel, &create_all(&rows));
             assert!(has_expected_verdict(), "{port} {by}");
-            done(&mut kernel, &[Step::Remove { row: policy_table(0) }]);
+            apply_ok(&mut kernel, &[Step::Remove { row: policy_table(0) }]);
         }
     }
 }
@@ -168,14 +168,14 @@ fn untracked_packets_of_isolated_pods_are_dropped() {
         let (done, text) = nft(&net.router, &rule.split(' ').collect::<Vec<_>>());
         assert!(done, "{rule}: {text}");
     }
-    done(&mut kernel, &create_all(&[policy_table(0)]));
+    apply_ok(&mut kernel, &create_all(&[policy_table(0)]));
     for family in 0..2 {
         let (client, other, server) = (CLIENT[family], OTHER[family], SERVER[family]);
         assert!(passes(&net, client, server, 7), "no policy applies yet");
-        done(&mut kernel, &create_all(&[local_pod(client)]));
+        apply_ok(&mut kernel, &create_all(&[local_pod(client)]));
         assert!(is_denied(&net, client, server, 7));
         assert!(passes(&net, other, server, 7));
-        done(&mut kernel, &[remove(local_pod(client)), Step::Create { row: local_pod(server) }]);
+        apply_ok(&mut kernel, &[remove(local_pod(client)), Step::Create { row: local_pod(server) }]);
         assert!(is_denied(&net, client, server, 7));
     }
 }
@@ -205,11 +205,11 @@ fn hairpin_connection_is_allowed() {
         binding(Ingress, SERVER[0], 3),
         binding(Egress, SERVER[0], 4),
     ];
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     let mut flow = Flow::of(&net.server, SERVER[0], "10.9.9.9", 7);
     assert!(flow.is_cut());
     rows = vec![local_pod(SERVER[0])];
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     assert!(flow.passes());
     assert!(is_denied(&net, CLIENT[0], SERVER[0], 7));
 }
@@ -220,22 +220,22 @@ fn hairpin_connection_is_allowed() {
 fn tiers_are_not_limited_by_chain_depth() {
     let net = Topology::new();
     let mut kernel = net.router.kernel();
-    let (allow, deny) = (Some(Judgement::Allow), Some(Judgement::Deny));
+    let (allow, deny) = (Some(StageVerdict::Allow), Some(StageVerdict::Deny));
     let set = |id, [v4, v6]: [&str; 2]| addresses(id, &[(v4, v4), (v6, v6)]);
     let peer_set = |last| {
         let steps = vec![(AddressSetId(1), None), (AddressSetId(2), allow)];
         let mut tiers = vec![PeerTier { steps, end: deny }; 40];
         tiers.push(PeerTier { steps: vec![(AddressSetId(1), last)], end: deny });
-        Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(3, Ingress, Judgement::Deny) }))
+        Row::Policy(PolicyRow::PeerSet(PeerSet { tiers, ..uniform_peers(3, Ingress, StageVerdict::Deny) }))
     };
     let mut rows =
         vec![policy_table(0), set(1, CLIENT), set(2, OTHER), peer_set(allow), identity(4, Ingress, &[], 3)];
     rows.extend(SERVER.map(|server| binding(Ingress, server, 4)));
-    done(&mut kernel, &create_all(&rows));
+    apply_ok(&mut kernel, &create_all(&rows));
     for (client, server) in [CLIENT, OTHER].into_iter().flat_map(|both| both.into_iter().zip(SERVER)) {
         assert!(passes(&net, client, server, 7), "{client}");
     }
-    done(
+    apply_ok(
         &mut kernel,
         &[change(&policy_table(0), &policy_table(1)), change(&peer_set(allow), &peer_set(deny))],
     );

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use tartan_dataplane::policy::Direction::{Egress, Ingress};
 use tartan_dataplane::policy::{
-    AddressSetId, Direction, Epoch, Identity, IdentityId, Judge, Judgement, PeerSet, PeerSetEntry, PeerSetId,
-    PeerTier, PolicyKey, PolicyRow, PortClass, Stage,
+    AddressSetId, Direction, Epoch, Identity, IdentityId, PeerSet, PeerSetEntry, PeerSetId, PeerTier,
+    PolicyKey, PolicyRow, PolicyTable, PortClass, Stage, StageVerdict,
 };
 use tartan_dataplane::{KernelState, Key, Row, Step, StepError, diff};
 use tartan_kernel::Kernel;
@@ -14,12 +14,12 @@ use super::fixtures::{
     addresses, at_stage, binding, create_all, failsafe, host_endpoint, identity, ip, local_pod, member, nft,
     peer_set, peer_set_allowing, policy_table, table_with_stages, uniform_peers,
 };
-use crate::common::{Scratch, change, done, remove};
+use crate::common::{Scratch, apply_ok, change, remove};
 
 /// Returns the rows for pod policies, including boundary values for addresses, ports and IDs.
 fn all() -> Vec<Row> {
     let range = |first, last, judgement| (ip(first), ip(last), judgement);
-    let (allow, deny) = (Judgement::Allow, Judgement::Deny);
+    let (allow, deny) = (StageVerdict::Allow, StageVerdict::Deny);
     let everything = [
         range("0.0.0.0", "255.255.255.255", allow),
         range("::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", deny),
@@ -86,7 +86,7 @@ fn all() -> Vec<Row> {
 
 /// Returns rows that use the features of Calico policies: tiers, ICMP types, client ports, logging and host endpoints.
 fn with_hosts() -> Vec<Row> {
-    let (allow, deny, undecided) = (Judgement::Allow, Judgement::Deny, Judgement::Undecided);
+    let (allow, deny, undecided) = (StageVerdict::Allow, StageVerdict::Deny, StageVerdict::Undecided);
     let step = |set, judgement| (AddressSetId(set), judgement);
     let tiers = vec![
         PeerTier { steps: vec![step(1, None), step(2, Some(deny))], end: None },
@@ -154,7 +154,7 @@ fn with_hosts() -> Vec<Row> {
         failsafe(Egress, "2001:db8::7/128", 6, Some(2379)),
     ];
     for row in &mut rows {
-        if let Row::Policy(PolicyRow::HostJudged(row)) = row
+        if let Row::Policy(PolicyRow::HostBinding(row)) = row
             && row.stage == Stage::Local
             && row.interface.is_none()
         {
@@ -224,7 +224,7 @@ fn rows_round_trip() {
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
     assert_eq!(policies(&host), []);
-    done(&mut kernel, &create_all(&all()));
+    apply_ok(&mut kernel, &create_all(&all()));
     assert_eq!(read(&mut kernel), all());
     // The driver reports its own changes directly, so the table does not need to be read again.
     assert!(!follow(&mut kernel, &mut host));
@@ -234,7 +234,7 @@ fn rows_round_trip() {
     // Remove the rows one at a time. Each removal must leave the other rows untouched.
     let mut left = all();
     while let Some(row) = left.pop() {
-        done(&mut kernel, &[remove(row)]);
+        apply_ok(&mut kernel, &[remove(row)]);
         assert_eq!(read(&mut kernel), left);
         follow(&mut kernel, &mut host);
         assert_eq!(policies(&host), left);
@@ -248,7 +248,7 @@ fn host_endpoint_rows_round_trip() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
     let mut host = kernel.read(&[]).unwrap();
-    done(&mut kernel, &create_all(&with_hosts()));
+    apply_ok(&mut kernel, &create_all(&with_hosts()));
     assert_eq!(read(&mut kernel), with_hosts());
     let (listed, text) = nft(&scratch, &["list", "table", "inet", "tartan-policy"]);
     assert!(listed, "{text}");
@@ -258,7 +258,7 @@ fn host_endpoint_rows_round_trip() {
     follow(&mut kernel, &mut host);
     let mut left = with_hosts();
     while let Some(row) = left.pop() {
-        done(&mut kernel, &[remove(row.clone())]);
+        apply_ok(&mut kernel, &[remove(row.clone())]);
         assert_eq!(read(&mut kernel), left, "without {row}");
         follow(&mut kernel, &mut host);
         assert_eq!(policies(&host), left);
@@ -322,7 +322,7 @@ fn address_set_is_updated_incrementally() {
         vec![policy_table(0), addresses(1, ranges), peer_set_allowing(2, Ingress, 1)]
     };
     let first = [("10.0.0.0", "10.0.0.255"), ("10.0.2.0", "10.0.2.255"), ("fd00::", "fd00::1")];
-    done(&mut kernel, &create_all(&rows(&first)));
+    apply_ok(&mut kernel, &create_all(&rows(&first)));
     let mut was = addresses(1, &first);
     for ranges in [
         // One range grows to cover the start of another range, which is removed.
@@ -333,7 +333,7 @@ fn address_set_is_updated_incrementally() {
         &first,
     ] {
         let now = addresses(1, ranges);
-        done(&mut kernel, &[change(&was, &now)]);
+        apply_ok(&mut kernel, &[change(&was, &now)]);
         assert_eq!(read(&mut kernel), rows(ranges));
         was = now;
     }
@@ -359,7 +359,7 @@ fn table_matches_snapshot() {
         local_pod("10.1.0.5"),
         local_pod("fd00:1::5"),
     ];
-    done(&mut scratch.kernel(), &create_all(&rows));
+    apply_ok(&mut scratch.kernel(), &create_all(&rows));
     let (listed, text) = nft(&scratch, &["list", "table", "inet", "tartan-policy"]);
     assert!(listed, "{text}");
     insta::assert_snapshot!(text);
@@ -376,12 +376,12 @@ fn rows_are_updated_in_place() {
     for row in &mut changed {
         let Row::Policy(row) = row else { continue };
         match row {
-            PolicyRow::Judge(row) => row.epoch = Epoch::of(9),
+            PolicyRow::Table(row) => row.epoch = Epoch::of(9),
             PolicyRow::PeerSet(row) => row.ranges.truncate(1),
             PolicyRow::PeerSetEntry(row) => {
                 row.judgement = match row.judgement {
-                    Judgement::Deny => Judgement::Allow,
-                    _ => Judgement::Deny,
+                    StageVerdict::Deny => StageVerdict::Allow,
+                    _ => StageVerdict::Deny,
                 }
             }
             PolicyRow::Identity(row) => {
@@ -389,11 +389,11 @@ fn rows_are_updated_in_place() {
                 row.about += "changed";
                 row.is_remote = row.direction == Ingress && !row.is_remote;
             }
-            PolicyRow::Judged(row) => row.about += " changed",
+            PolicyRow::AddressBinding(row) => row.about += " changed",
             PolicyRow::Own(row) => row.is_isolated = false,
             PolicyRow::AddressSet(_)
-            | PolicyRow::HostJudged(_)
-            | PolicyRow::Open(_)
+            | PolicyRow::HostBinding(_)
+            | PolicyRow::Failsafe(_)
             | PolicyRow::Station(_) => {}
         }
     }
@@ -442,7 +442,7 @@ fn transaction_is_atomic() {
         assert!(matches!(kernel.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EBUSY, .. })]));
     }
     // Removing a row that does not exist succeeds.
-    done(
+    apply_ok(
         &mut kernel,
         &[remove(member(1, "10.1.0.1")), remove(member(1, "10.1.0.99")), remove(local_pod("fd00::99"))],
     );
@@ -455,7 +455,7 @@ fn transaction_is_atomic() {
 fn table_is_owned_and_taken_over_after_restart() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    done(&mut kernel, &create_all(&all()));
+    apply_ok(&mut kernel, &create_all(&all()));
     for attempt in [
         &["flush", "ruleset"][..],
         &["delete", "table", "inet", "tartan-policy"],
@@ -467,8 +467,8 @@ fn table_is_owned_and_taken_over_after_restart() {
     // A second agent cannot write the table while the first one owns it.
     let mut second = scratch.kernel();
     let mut found = read(&mut second);
-    let taken_over = Judge { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new() };
-    assert_eq!(found[0], Row::Policy(PolicyRow::Judge(taken_over)));
+    let taken_over = PolicyTable { intact: false, epoch: Epoch::of(0), stages: BTreeSet::new() };
+    assert_eq!(found[0], Row::Policy(PolicyRow::Table(taken_over)));
     let step = change(&found[0], &policy_table(1));
     assert!(matches!(second.apply(&[step])[..], [Err(StepError::Kernel { errno: libc::EPERM, .. })]));
     assert_eq!(read(&mut kernel), all());
@@ -484,7 +484,7 @@ fn table_is_owned_and_taken_over_after_restart() {
 fn outside_changes_are_detected_and_repaired() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    kernel.own_no_tables();
+    kernel.disable_table_ownership();
     let mut host = kernel.read(&[]).unwrap();
     let table = "inet tartan-policy";
     for damage in [
@@ -527,7 +527,7 @@ fn outside_changes_are_detected_and_repaired() {
 fn damaged_rows_fail_closed() {
     let scratch = Scratch::new();
     let mut kernel = scratch.kernel();
-    kernel.own_no_tables();
+    kernel.disable_table_ownership();
     let mut host = kernel.read(&[]).unwrap();
     settle(&mut kernel, &mut host, &all());
     for damage in [
@@ -538,16 +538,17 @@ fn damaged_rows_fail_closed() {
         assert!(done, "{damage}: {text}");
     }
     follow(&mut kernel, &mut host);
-    let found = host.rows.policy(PolicyKey::Judge).unwrap().clone();
-    done(&mut kernel, &[change(&Row::Policy(found), &policy_table(1))]);
+    let found = host.rows.policy(PolicyKey::Table).unwrap().clone();
+    apply_ok(&mut kernel, &[change(&Row::Policy(found), &policy_table(1))]);
     follow(&mut kernel, &mut host);
     for id in [1, 7] {
         let Some(PolicyRow::PeerSet(row)) = host.rows.policy(PolicyKey::PeerSet(PeerSetId(id))) else {
             panic!("{id}: {:?}", policies(&host));
         };
-        assert_eq!((row.ranges.len(), row.otherwise), (0, Judgement::Deny));
+        assert_eq!((row.ranges.len(), row.otherwise), (0, StageVerdict::Deny));
     }
-    let binding = |direction: Direction| host.rows.policy(PolicyKey::Judged(ip("10.1.0.5"), direction));
+    let binding =
+        |direction: Direction| host.rows.policy(PolicyKey::AddressBinding(ip("10.1.0.5"), direction));
     assert!(Direction::ALL.iter().all(|direction| binding(*direction).is_some()));
     settle(&mut kernel, &mut host, &all());
     assert_eq!(read(&mut kernel), all());

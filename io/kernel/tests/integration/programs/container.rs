@@ -8,7 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 use tartan_kernel::{BpfError, PROGRAMS, Pins};
 
 use super::harness::{RunDir, classifier, in_node_namespace, ruleset, start_guarded_pod, switch_to_nftables};
-use crate::common::{Scratch, create, on};
+use crate::common::{Scratch, create, run_in_netns};
 
 /// Runs a test with a BPF file system that is mounted only for the test's thread.
 fn with_mount(run: impl FnOnce(&Scratch, &RunDir, &Path) + Send) {
@@ -91,6 +91,8 @@ fn configured_pin_directory_is_never_mounted() {
         kernel.use_rules(pins);
         kernel.read(&[]).unwrap();
         assert_eq!(kernel.apply(&[create(ruleset())]), [Ok(())]);
-        assert!(on(scratch, &["nft", "list", "table", "inet", "tartan"]).contains("hook prerouting"));
+        assert!(
+            run_in_netns(scratch, &["nft", "list", "table", "inet", "tartan"]).contains("hook prerouting")
+        );
     });
 }

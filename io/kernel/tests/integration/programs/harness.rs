@@ -13,7 +13,7 @@ use tartan_dataplane::{Element, ElementValue, Link, Parts, Row, Ruleset, Step};
 use tartan_kernel::{Kernel, PROGRAMS, PacketSocket, Pins, Rtnl, netns};
 use tartan_model::Mac;
 
-use crate::common::{Scratch, create, ifname, on, veth};
+use crate::common::{Scratch, create, ifname, run_in_netns, veth};
 
 pub(crate) const LINK: &str = "tt0123456789ab";
 /// The MAC address of the pod's interface.
@@ -77,14 +77,14 @@ pub(crate) fn in_node_namespace(run: impl FnOnce(&Scratch, &RunDir) + Send) {
 
 /// Returns the ID of the BPF classifier attached to the pod's link, if any.
 pub(crate) fn classifier(scratch: &Scratch) -> Option<u32> {
-    let filters = on(scratch, &["tc", "filter", "show", "dev", LINK, "ingress"]);
+    let filters = run_in_netns(scratch, &["tc", "filter", "show", "dev", LINK, "ingress"]);
     let id = filters.split(" id ").nth(1)?;
     Some(id.split_whitespace().next()?.parse().unwrap())
 }
 
 /// Returns the index of the pod's link.
 pub(crate) fn index(scratch: &Scratch) -> u32 {
-    on(scratch, &["cat", &format!("/sys/class/net/{LINK}/ifindex")]).trim().parse().unwrap()
+    run_in_netns(scratch, &["cat", &format!("/sys/class/net/{LINK}/ifindex")]).trim().parse().unwrap()
 }
 
 pub(crate) fn ruleset() -> Row {

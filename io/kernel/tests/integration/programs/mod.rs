@@ -16,29 +16,29 @@ use libbpf_rs::MapCore;
 use tartan_dataplane::{ElementValue, Protocol, Row, Step};
 use tartan_kernel::{BpfError, PROGRAMS, Pins, netns};
 
-use crate::common::{Scratch, create, on, remove};
+use crate::common::{Scratch, create, remove, run_in_netns};
 
 #[test]
 fn link_comes_up_with_its_classifier_and_a_removed_one_is_restored() {
     in_node_namespace(|scratch, folder| {
         let (mut kernel, _pod) = start_guarded_pod(scratch, folder);
         let first = classifier(scratch).expect("a program at the link");
-        assert!(on(scratch, &["ip", "link", "show", LINK]).contains(",UP"));
+        assert!(run_in_netns(scratch, &["ip", "link", "show", LINK]).contains(",UP"));
         // The nftables sets are filled, but no chain is attached to a hook.
-        let rules = on(scratch, &["nft", "list", "table", "inet", "tartan"]);
+        let rules = run_in_netns(scratch, &["nft", "list", "table", "inet", "tartan"]);
         assert!(!rules.contains("hook") && rules.contains("10.1.0.2"), "{rules}");
         for damage in [
             ["tc", "qdisc", "del", "dev", LINK, "ingress"].as_slice(),
             &["tc", "filter", "del", "dev", LINK, "ingress"],
         ] {
-            on(scratch, damage);
+            run_in_netns(scratch, damage);
             assert_eq!(classifier(scratch), None);
             kernel.poll_events();
             assert_eq!(classifier(scratch).as_ref(), Some(&first), "{damage:?}");
         }
         // Some earlier releases added a `clsact` qdisc to links.
-        on(scratch, &["tc", "qdisc", "del", "dev", LINK, "ingress"]);
-        on(scratch, &["tc", "qdisc", "add", "dev", LINK, "clsact"]);
+        run_in_netns(scratch, &["tc", "qdisc", "del", "dev", LINK, "ingress"]);
+        run_in_netns(scratch, &["tc", "qdisc", "add", "dev", LINK, "clsact"]);
         assert_eq!(classifier(scratch), None);
         kernel.poll_events();
         assert_eq!(classifier(scratch), Some(first));
@@ -51,18 +51,21 @@ fn a_link_that_returns_from_another_namespace_is_guarded() {
     in_node_namespace(|scratch, folder| {
         let (mut kernel, inside) = start_guarded_pod(scratch, folder);
         let (pod, elsewhere) = (Sender::new(&inside), Scratch::new());
-        on(scratch, &["ip", "link", "set", LINK, "netns", &elsewhere.name]);
+        run_in_netns(scratch, &["ip", "link", "set", LINK, "netns", &elsewhere.name]);
         kernel.poll_events();
         // Occupy the link's old index, so that the link gets a new one when it returns.
         let previous = index(&elsewhere);
-        on(scratch, &["ip", "link", "add", "taker", "index", &previous.to_string(), "type", "bridge"]);
-        on(&elsewhere, &["ip", "link", "set", LINK, "netns", &scratch.name]);
+        run_in_netns(
+            scratch,
+            &["ip", "link", "add", "taker", "index", &previous.to_string(), "type", "bridge"],
+        );
+        run_in_netns(&elsewhere, &["ip", "link", "set", LINK, "netns", &scratch.name]);
         assert_ne!(index(scratch), previous);
         assert_eq!(classifier(scratch), None);
         kernel.poll_events();
-        on(scratch, &["ip", "link", "set", LINK, "up"]);
+        run_in_netns(scratch, &["ip", "link", "set", LINK, "up"]);
         assert!(pod.is_guarded(&mut kernel));
-        assert_eq!(on(scratch, &["tc", "filter", "show", "dev", "taker", "ingress"]), "");
+        assert_eq!(run_in_netns(scratch, &["tc", "filter", "show", "dev", "taker", "ingress"]), "");
     });
 }
 
@@ -106,24 +109,24 @@ fn tunnel_packets_pass_while_their_source_is_a_node() {
         assert_eq!(kernel.apply(&[create(ruleset()), create(tunnel)]), [Ok(()), Ok(())]);
         let outside = Scratch::new();
         let peer = ["peer", "name", "eth0", "netns", &outside.name];
-        on(scratch, &[&["ip", "link", "add", "out0", "type", "veth"], &peer[..]].concat());
+        run_in_netns(scratch, &[&["ip", "link", "add", "out0", "type", "veth"], &peer[..]].concat());
         // The addresses of each family are chosen to map to the same slot of the BPF program's cache.
         let [one, same, near] = ["192.0.2.1", "192.0.18.1", "192.1.2.1"];
         let [one6, same6, near6] = ["fd00::201", "fd00::1:201", "fd00::1:0:0:201"];
         let all = [one, same, near, one6, same6, near6];
         for (at, link, addresses) in [(scratch, "out0", &NODE[..]), (&outside, "eth0", &all)] {
             for address in addresses {
-                on(at, &["ip", "address", "add", address, "dev", link, "nodad"]);
+                run_in_netns(at, &["ip", "address", "add", address, "dev", link, "nodad"]);
             }
-            on(at, &["ip", "link", "set", link, "up"]);
+            run_in_netns(at, &["ip", "link", "set", link, "up"]);
         }
         for (at, link) in [(scratch, "out0"), (&outside, "eth0")] {
-            on(at, &["ip", "route", "add", "default", "dev", link]);
-            on(at, &["ip", "-6", "route", "add", "default", "dev", link]);
+            run_in_netns(at, &["ip", "route", "add", "default", "dev", link]);
+            run_in_netns(at, &["ip", "-6", "route", "add", "default", "dev", link]);
             // IPv6 addresses become usable asynchronously, from a work queue (net/ipv6/addrconf.c,
             // `addrconf_dad_work`).
             let deadline = Instant::now() + Duration::from_secs(5);
-            while !on(at, &["ip", "-6", "address", "show", "tentative"]).is_empty() {
+            while !run_in_netns(at, &["ip", "-6", "address", "show", "tentative"]).is_empty() {
                 assert!(Instant::now() < deadline, "addresses stay tentative");
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -196,7 +199,7 @@ fn nftables_replaces_all_programs() {
         });
         assert_eq!((folder.pins(), classifier(scratch)), (Vec::new(), None));
         assert!(!folder.0.path().join(PROGRAMS).exists());
-        let rules = on(scratch, &["nft", "list", "table", "inet", "tartan"]);
+        let rules = run_in_netns(scratch, &["nft", "list", "table", "inet", "tartan"]);
         assert!(rules.contains("hook prerouting") && rules.contains("10.1.0.2"), "{rules}");
     });
 }
@@ -213,7 +216,9 @@ fn nftables_guards_where_programs_cannot_be_pinned() {
         assert!(!kernel.is_guarded_by_programs());
         kernel.read(&[]).unwrap();
         assert_eq!(kernel.apply(&[create(ruleset())]), [Ok(())]);
-        assert!(on(scratch, &["nft", "list", "table", "inet", "tartan"]).contains("hook prerouting"));
+        assert!(
+            run_in_netns(scratch, &["nft", "list", "table", "inet", "tartan"]).contains("hook prerouting")
+        );
     });
 }
 

@@ -11,13 +11,13 @@ use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
 use libbpf_rs::Program;
-use tartan_kernel::Remains;
+use tartan_kernel::Leftovers;
 
 use super::harness::{
     LINK, MAC, NODE, RunDir, Sender, classifier, datagram, in_node_namespace, index, loaded, source,
     start_guarded_pod, switch_to_nftables,
 };
-use crate::common::{Scratch, create, on};
+use crate::common::{Scratch, create, run_in_netns};
 
 const HONEST: [&str; 2] = ["10.1.0.2", "fd00::2"];
 const FORGED: [&str; 2] = ["10.1.0.77", "fd00::77"];
@@ -45,7 +45,7 @@ impl Traffic {
     /// Starts sending. Must be called in the node's network namespace.
     fn start(scratch: &Scratch, pod: &OwnedFd) -> Traffic {
         for address in NODE {
-            on(scratch, &["ip", "address", "add", address, "dev", "lo", "nodad"]);
+            run_in_netns(scratch, &["ip", "address", "add", address, "dev", "lo", "nodad"]);
         }
         // Disable reverse path filtering, so that only the anti-spoofing filter can drop the spoofed packets.
         for link in ["all", LINK] {
@@ -111,7 +111,7 @@ fn attach_at_tcx(scratch: &Scratch, folder: &RunDir, program: u32) {
         let compiled = Command::new("cc").arg("-o").arg(&tool).arg(source).status();
         assert!(compiled.expect("a C compiler").success());
     }
-    on(scratch, &[tool.to_str().unwrap(), &program.to_string(), &index(scratch).to_string()]);
+    run_in_netns(scratch, &[tool.to_str().unwrap(), &program.to_string(), &index(scratch).to_string()]);
 }
 
 /// Sets up a pod's link as release 0.1.0 did, with a tcx program and no classifier. Returns the program's ID and the
@@ -122,7 +122,7 @@ fn set_up_tcx_guard(scratch: &Scratch, folder: &RunDir, interrupted: Interrupted
     drop(kernel);
     let program = classifier(scratch).unwrap();
     attach_at_tcx(scratch, folder, program);
-    on(scratch, &["tc", "filter", "del", "dev", LINK, "ingress"]);
+    run_in_netns(scratch, &["tc", "filter", "del", "dev", LINK, "ingress"]);
     assert_eq!(classifier(scratch), None);
     if interrupted == Interrupted::BetweenTheSteps {
         let held = Program::fd_from_id(program).unwrap();
@@ -194,9 +194,9 @@ fn nftables_replaces_the_guard_at_tcx() {
 #[test]
 fn uninstalling_removes_the_guard_at_tcx_with_its_link() {
     replace_guard(false, |_, folder| {
-        let mut remains = Remains::open(folder.pin_location()).unwrap();
+        let mut remains = Leftovers::open(folder.pin_location()).unwrap();
         let found = remains.find().unwrap();
-        assert!(remains.take_away(&found).iter().all(Result::is_ok));
+        assert!(remains.remove(&found).iter().all(Result::is_ok));
         assert!(remains.find().unwrap().is_empty() && folder.pins().is_empty());
     });
 }

@@ -31,7 +31,7 @@ const TABLE_PREFIX: &str = "tartan";
 
 /// A kernel object that Tartan created and that uninstalling removes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remain {
+pub struct Leftover {
     description: String,
     removal: Removal,
 }
@@ -47,7 +47,7 @@ enum Removal {
     Programs,
 }
 
-impl fmt::Display for Remain {
+impl fmt::Display for Leftover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.description)
     }
@@ -55,7 +55,7 @@ impl fmt::Display for Remain {
 
 /// Finds and removes Tartan's objects in the network namespace in which it was opened.
 #[derive(Debug)]
-pub struct Remains {
+pub struct Leftovers {
     rtnl: Rtnl,
     /// `None` if the kernel's XFRM module is not loaded.
     xfrm: Option<Xfrm>,
@@ -65,17 +65,17 @@ pub struct Remains {
     pins: Pins,
 }
 
-impl Remains {
+impl Leftovers {
     /// Opens the calling thread's network namespace. `pins` is where that namespace's agent pins its BPF programs.
     ///
     /// # Errors
     /// Fails if rtnetlink is unavailable.
-    pub fn open(pins: Pins) -> Result<Remains, KernelError> {
+    pub fn open(pins: Pins) -> Result<Leftovers, KernelError> {
         let nft = match Nftables::open() {
             Err(KernelError::Socket(error)) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => None,
             other => Some(other?),
         };
-        Ok(Remains { rtnl: Rtnl::open()?, xfrm: Xfrm::open_if_loaded(), nft, pins })
+        Ok(Leftovers { rtnl: Rtnl::open()?, xfrm: Xfrm::open_if_loaded(), nft, pins })
     }
 
     /// Returns all of Tartan's objects in removal order, with the packet filters last. Addresses and neighbor entries
@@ -83,7 +83,7 @@ impl Remains {
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read.
-    pub fn find(&mut self) -> Result<Vec<Remain>, KernelError> {
+    pub fn find(&mut self) -> Result<Vec<Leftover>, KernelError> {
         let (all, ours) = self.links()?;
         let mut found = Vec::new();
         for family in Family::ALL {
@@ -92,7 +92,7 @@ impl Remains {
             found.extend(self.neighbors(family, &ours)?);
             found.extend(self.addresses(family, &all)?);
         }
-        found.extend(ours.iter().map(|(index, name)| Remain {
+        found.extend(ours.iter().map(|(index, name)| Leftover {
             description: format!("link {name}"),
             removal: Removal::Link(*index),
         }));
@@ -100,7 +100,7 @@ impl Remains {
         found.extend(self.tables()?);
         if self.pins.is_kept() {
             let description = format!("programs kept in {}", self.pins.folder().display());
-            found.push(Remain { description, removal: Removal::Programs });
+            found.push(Leftover { description, removal: Removal::Programs });
         }
         Ok(found)
     }
@@ -135,10 +135,10 @@ impl Remains {
 
     /// Removes objects in the given order and returns one result per object. An object that is already gone counts as
     /// removed.
-    pub fn take_away(&mut self, remains: &[Remain]) -> Vec<Result<(), Refused>> {
+    pub fn remove(&mut self, remains: &[Leftover]) -> Vec<Result<(), Refused>> {
         let mut answers = Vec::with_capacity(remains.len());
         for run in remains.chunk_by(|a, b| a.is_link() == b.is_link()) {
-            if run.first().is_some_and(Remain::is_link) {
+            if run.first().is_some_and(Leftover::is_link) {
                 answers.extend(self.remove_links(run));
             } else {
                 answers.extend(run.iter().map(|remain| self.remove_one(remain)));
@@ -154,7 +154,7 @@ impl Remains {
         answers.into_iter().map(ignore_not_found).collect()
     }
 
-    fn remove_one(&mut self, remain: &Remain) -> Result<(), Refused> {
+    fn remove_one(&mut self, remain: &Leftover) -> Result<(), Refused> {
         match &remain.removal {
             Removal::Request(message) => self.request(Request::new(message.as_ref().clone(), 0)),
             Removal::Link(index) => self.request(write::remove_link(*index).request),
@@ -177,7 +177,7 @@ impl Remains {
 
     /// Deletes the links as a link group, so that the kernel waits for RCU once instead of once per link. Any that
     /// remain are then deleted one by one.
-    fn remove_links(&mut self, links: &[Remain]) -> Vec<Result<(), Refused>> {
+    fn remove_links(&mut self, links: &[Leftover]) -> Vec<Result<(), Refused>> {
         let indexes = links.iter().filter_map(|link| match link.removal {
             Removal::Link(index) => Some(index),
             _ => None,
@@ -207,7 +207,7 @@ impl Remains {
         Ok((all, ours))
     }
 
-    fn rules(&mut self, family: Family) -> Result<Vec<Remain>, KernelError> {
+    fn rules(&mut self, family: Family) -> Result<Vec<Leftover>, KernelError> {
         let mut message = RuleMessage::default();
         message.header.family = wire_family(family);
         let dump = match self.rtnl.dump(&RouteNetlinkMessage::GetRule(message)) {
@@ -226,7 +226,7 @@ impl Remains {
                 let removal = Removal::Request(Box::new(RouteNetlinkMessage::DelRule(rule)));
                 RULE_PRIORITIES
                     .contains(&priority)
-                    .then(|| Remain { description: format!("{family} rule {priority}"), removal })
+                    .then(|| Leftover { description: format!("{family} rule {priority}"), removal })
             }
             _ => None,
         };
@@ -234,7 +234,7 @@ impl Remains {
     }
 
     /// Finds Tartan's routes in all routing tables.
-    fn routes(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Remain>, KernelError> {
+    fn routes(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Leftover>, KernelError> {
         let mut message = RouteMessage::default();
         message.header.address_family = wire_family(family);
         message.header.protocol = RouteProtocol::Other(PROTOCOL);
@@ -254,7 +254,7 @@ impl Remains {
     }
 
     /// Finds Tartan's neighbor entries on links that Tartan does not own.
-    fn neighbors(&mut self, family: Family, ours: &LinkNames) -> Result<Vec<Remain>, KernelError> {
+    fn neighbors(&mut self, family: Family, ours: &LinkNames) -> Result<Vec<Leftover>, KernelError> {
         let dump = self.rtnl.dump(&tables::neighbors(family))?;
         let neighbor = |message| match message {
             RouteNetlinkMessage::NewNeighbour(entry)
@@ -269,7 +269,7 @@ impl Remains {
     }
 
     /// Finds Tartan's addresses on the loopback interface.
-    fn addresses(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Remain>, KernelError> {
+    fn addresses(&mut self, family: Family, links: &LinkNames) -> Result<Vec<Leftover>, KernelError> {
         let dump = self.rtnl.dump(&tables::addresses(family))?;
         let address = |message| match message {
             RouteNetlinkMessage::NewAddress(found) if found.attributes.contains(&OWNER_PROTOCOL) => {
@@ -279,7 +279,7 @@ impl Remains {
                 let message =
                     RouteNetlinkMessage::DelAddress(message::address(*index, address, Scope::Global));
                 let description = format!("address {address} dev {link}");
-                Some(Remain { description, removal: Removal::Request(Box::new(message)) })
+                Some(Leftover { description, removal: Removal::Request(Box::new(message)) })
             }
             _ => None,
         };
@@ -287,29 +287,29 @@ impl Remains {
     }
 
     /// Finds Tartan's IPsec objects. Policies are listed before the states that they depend on.
-    fn xfrm(&mut self) -> Result<Vec<Remain>, KernelError> {
+    fn xfrm(&mut self) -> Result<Vec<Leftover>, KernelError> {
         let rows = self.xfrm.as_mut().map_or(Ok(Vec::new()), Xfrm::read)?;
         let remain = |row| match row {
-            Row::Xfrm(row) => Some(Remain { description: row.to_string(), removal: Removal::Xfrm(row) }),
+            Row::Xfrm(row) => Some(Leftover { description: row.to_string(), removal: Removal::Xfrm(row) }),
             _ => None,
         };
         Ok(rows.into_iter().rev().filter_map(remain).collect())
     }
 
-    fn tables(&mut self) -> Result<Vec<Remain>, KernelError> {
+    fn tables(&mut self) -> Result<Vec<Leftover>, KernelError> {
         let Some(nft) = &mut self.nft else { return Ok(Vec::new()) };
         let mut found = Vec::new();
         for family in Family::ALL {
-            if docker::accepts(nft, family)? {
-                found.push(Remain {
-                    description: docker::place(family),
+            if docker::rule_exists(nft, family)? {
+                found.push(Leftover {
+                    description: docker::describe_rule(family),
                     removal: Removal::DockerRule(family),
                 });
             }
         }
         for family in TableFamily::ALL {
             let names = nft.tables(family)?.into_iter().filter(|name| name.starts_with(TABLE_PREFIX));
-            found.extend(names.map(|name| Remain {
+            found.extend(names.map(|name| Leftover {
                 description: format!("table {} {name}", family.as_str()),
                 removal: Removal::Table(family, name),
             }));
@@ -321,7 +321,7 @@ impl Remains {
 /// Link indexes and their names.
 type LinkNames = Vec<(u32, IfName)>;
 
-impl Remain {
+impl Leftover {
     fn is_link(&self) -> bool {
         matches!(self.removal, Removal::Link(_))
     }
@@ -329,7 +329,7 @@ impl Remain {
 
 /// Builds the description and the delete request for a route. The request needs only the attributes that identify the
 /// route.
-fn route_leftover(route: RouteMessage, links: &LinkNames) -> Remain {
+fn route_leftover(route: RouteMessage, links: &LinkNames) -> Leftover {
     let mut message = RouteMessage::default();
     message.header = route.header.clone();
     // The kernel sets these flags (RTNH_F_*, RTM_F_*) in dumps but rejects them in requests.
@@ -351,7 +351,7 @@ fn route_leftover(route: RouteMessage, links: &LinkNames) -> Remain {
     }
     let kind = format!("{:?}", route.header.kind).to_lowercase();
     let kind = if kind == "unicast" { String::new() } else { format!("{kind} ") };
-    Remain {
+    Leftover {
         description: format!("route {kind}{dst}{dev}"),
         removal: Removal::Request(Box::new(RouteNetlinkMessage::DelRoute(message))),
     }
@@ -366,7 +366,7 @@ fn format_address(address: &netlink_packet_route::route::RouteAddress) -> String
     }
 }
 
-fn neighbor_leftover(entry: NeighbourMessage) -> Remain {
+fn neighbor_leftover(entry: NeighbourMessage) -> Leftover {
     use netlink_packet_route::neighbour::NeighbourAddress;
     let mut message = NeighbourMessage::default();
     message.header.family = entry.header.family;
@@ -379,7 +379,7 @@ fn neighbor_leftover(entry: NeighbourMessage) -> Remain {
         _ => "?".into(),
     };
     message.attributes.extend(destination);
-    Remain {
+    Leftover {
         description: format!("neighbor {address}"),
         removal: Removal::Request(Box::new(RouteNetlinkMessage::DelNeighbour(message))),
     }

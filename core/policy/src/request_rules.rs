@@ -7,17 +7,17 @@ use std::sync::Arc;
 use tartan_objects::call::CallMatch;
 
 use crate::Selector;
-use crate::call::{Call, Certificate, fits, in_words};
 use crate::engine::{Engine, Key};
 use crate::explain::Step;
 use crate::flow::Flow;
-use crate::form::{Action, Direction, End, Rule, Verdict};
-use crate::walk::RuleMatcher;
+use crate::form::{Action, Direction, Rule, TierDefault, Verdict};
+use crate::request::{Certificate, ProxyRequest, describe_condition, matches_request};
+use crate::rule_matcher::RuleMatcher;
 
 /// The rules that can decide requests between one client and one server, by tier, up to the first rule that decides
 /// every request. The default value allows all requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Calls {
+pub struct RequestRules {
     /// One list of tiers for each combination of endpoints that may own the two addresses. Every list must allow a
     /// request.
     tier_lists: Vec<Vec<RequestTier>>,
@@ -43,9 +43,9 @@ struct RequestRule {
     certificate: Option<Selector>,
 }
 
-impl Calls {
+impl RequestRules {
     /// Returns the verdict for a request, and the step that decided it. The step is `None` if no policy decided.
-    pub fn judge(&self, call: &Call) -> (Verdict, Option<&Step>) {
+    pub fn evaluate(&self, call: &ProxyRequest) -> (Verdict, Option<&Step>) {
         let mut decisive = None;
         for tiers in &self.tier_lists {
             for tier in tiers {
@@ -63,7 +63,7 @@ impl Calls {
 
     /// Describes which requests are allowed, for example `GET /api/**` or `not DELETE *`. Returns an empty list if no
     /// rule depends on the request.
-    pub fn texts(&self) -> Vec<String> {
+    pub fn describe(&self) -> Vec<String> {
         let mut groups: Vec<Vec<String>> = Vec::new();
         for tiers in &self.tier_lists {
             let mut group = Vec::new();
@@ -91,19 +91,19 @@ impl Calls {
     }
 
     /// Returns true if the rules could differ for another client port.
-    pub fn goes_by_client_port(&self) -> bool {
+    pub fn depends_on_client_port(&self) -> bool {
         self.by_client_port
     }
 
     /// Adds another set of rules. A request must then be allowed by both sets.
-    pub fn extend(&mut self, more: Calls) {
+    pub fn extend(&mut self, more: RequestRules) {
         self.tier_lists.extend(more.tier_lists);
         self.by_client_port |= more.by_client_port;
     }
 }
 
 impl RequestTier {
-    fn step(&self, call: &Call) -> Option<&Step> {
+    fn step(&self, call: &ProxyRequest) -> Option<&Step> {
         let rule = self.rules.iter().find(|rule| rule.matches(call));
         rule.map(|rule| &rule.step).or(self.end.as_ref())
     }
@@ -129,13 +129,13 @@ impl RequestRule {
 
     /// Returns true if the request matches. A condition on an unknown certificate matches only in deny rules (fail
     /// closed).
-    fn matches(&self, call: &Call) -> bool {
+    fn matches(&self, call: &ProxyRequest) -> bool {
         (self.certificate.is_none() || self.action == Action::Deny)
-            && self.call.as_ref().is_none_or(|condition| fits(condition, call, self.action))
+            && self.call.as_ref().is_none_or(|condition| matches_request(condition, call, self.action))
     }
 
     fn text(&self) -> String {
-        let call = self.call.as_deref().map(in_words);
+        let call = self.call.as_deref().map(describe_condition);
         let certificate = self.certificate.as_ref().map(|selector| format!("certificate of {selector}"));
         let both: Vec<String> = call.into_iter().chain(certificate).collect();
         let not = if self.action == Action::Deny { "not " } else { "" };
@@ -146,8 +146,8 @@ impl RequestRule {
 impl<K: Key> Engine<K> {
     /// Returns the server's ingress rules that can decide requests on this connection. Host endpoints are skipped,
     /// because their rules never depend on requests.
-    pub(crate) fn calls(&self, flow: &Flow, certificate: &Certificate) -> Calls {
-        let mut calls = Calls::default();
+    pub(crate) fn request_rules(&self, flow: &Flow, certificate: &Certificate) -> RequestRules {
+        let mut calls = RequestRules::default();
         if flow.client == flow.server {
             return calls;
         }
@@ -180,8 +180,8 @@ impl<K: Key> RuleMatcher<'_, K> {
                     policy: policy.id.clone(),
                     rule: Some(rule.number),
                     action: Some(rule.action),
-                    asks_call: rule.asks_call(),
-                    is_unanswered: false,
+                    needs_proxy: rule.needs_proxy(),
+                    replies_denied: false,
                 };
                 tier.rules.push(RequestRule { action: rule.action, step, call, certificate });
                 if is_last {
@@ -189,7 +189,9 @@ impl<K: Key> RuleMatcher<'_, K> {
                     break;
                 }
             }
-            let first = policies.first().filter(|first| decides.is_none() && first.tier.end == End::Deny);
+            let first = policies
+                .first()
+                .filter(|first| decides.is_none() && first.tier.default_action == TierDefault::Deny);
             tier.end = first.map(|first| Step::end(self.direction, first));
             let is_last = tier.end.is_some() || matches!(decides, Some(Action::Allow | Action::Deny));
             let passes_some = tier.rules.iter().any(|rule| rule.action == Action::Pass);
@@ -218,12 +220,12 @@ impl<K: Key> RuleMatcher<'_, K> {
         }
         let unknown = match &rule.certificate {
             None => None,
-            Some(selector) => match self.engine.names(certificate, selector) {
+            Some(selector) => match self.engine.certificate_matches(certificate, selector) {
                 Some(false) => return None,
                 Some(true) => None,
                 None => Some(selector.clone()),
             },
         };
-        Some((rule.call.clone(), unknown))
+        Some((rule.request.clone(), unknown))
     }
 }

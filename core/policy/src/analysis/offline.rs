@@ -14,12 +14,12 @@ use tartan_objects::meta::{ObjectMeta, Source};
 use tartan_objects::object::{Object, PolicyObject};
 use thiserror::Error;
 
-use super::{AskedEnds, Party, Survey};
+use super::{EvaluatedEnds, Party, Survey};
 use crate::Selector;
-use crate::call::{Call, Certificate, HttpCall};
 use crate::engine::DEFAULT_ALLOW;
 use crate::explain::{Explanation, Flow};
 use crate::form::{Endpoint, Kind, NamedPort, PolicyId};
+use crate::request::{Certificate, NormalizedRequest, ProxyRequest};
 use crate::rulebook::{Rulebook, has_http_rules, host_endpoint};
 
 /// Manifests give pods and nodes no addresses, so synthetic ones are counted up from these bases. Both lie in reserved
@@ -29,7 +29,7 @@ const SYNTHETIC_BASES: (u32, u128) = (0xf000_0000, 0x0100 << 112);
 const GATEWAY_API_VERSION: &str = "gateway.networking.k8s.io/v1";
 
 /// The policies, pods and nodes that a set of manifest files describes.
-pub struct Site {
+pub struct OfflineCluster {
     book: Rulebook<String>,
     parties: Vec<Party>,
     sources: BTreeMap<PolicyId, Source>,
@@ -57,10 +57,10 @@ struct Nodes<'a> {
     has_auto_host_endpoints: bool,
 }
 
-impl Site {
+impl OfflineCluster {
     /// Builds the model from parsed objects. Built-in objects, such as the tier `default`, need not be included.
-    pub fn new(objects: &[Object]) -> Site {
-        let mut site = Site {
+    pub fn new(objects: &[Object]) -> OfflineCluster {
+        let mut site = OfflineCluster {
             book: Rulebook::default(),
             parties: Vec::new(),
             sources: BTreeMap::new(),
@@ -92,13 +92,13 @@ impl Site {
         site.book.set_pools(&synthetic_pools(), &own);
         site.add_hosts(objects, &nodes);
         let by_address = site.host_endpoints_by_address(objects);
-        site.book.set_judging_hosts(by_address);
+        site.book.set_enforcing_hosts(by_address);
         site.book.settle();
         let sample = |address: IpAddr| {
             let (name, addresses) = (address.to_string(), vec![address]);
             Party { name, addresses, node: None }
         };
-        let samples: Vec<Party> = site.book.samples().into_iter().map(sample).collect();
+        let samples: Vec<Party> = site.book.sample_addresses().into_iter().map(sample).collect();
         site.parties.extend(samples);
         site
     }
@@ -106,13 +106,13 @@ impl Site {
     /// Runs an analysis over all parties. Manifests do not say on which node a pod runs, so traffic between a pod and
     /// any node is evaluated at both ends.
     pub fn survey<R>(&self, with: impl FnOnce(&Survey<'_, String>) -> R) -> R {
-        let asked = |client: IpAddr, _: IpAddr| AskedEnds::Both(client);
-        with(&Survey { book: &self.book, parties: &self.parties, asked: &asked })
+        let asked = |client: IpAddr, _: IpAddr| EvaluatedEnds::Both(client);
+        with(&Survey { book: &self.book, parties: &self.parties, evaluated_ends: &asked })
     }
 
     /// Guesses whether a selector is meant for host endpoints: true if every label key that it uses occurs on a host
     /// endpoint.
-    pub fn is_about_hosts(&self, selector: &Selector) -> bool {
+    pub fn targets_host_endpoints(&self, selector: &Selector) -> bool {
         let labels = selector.labels();
         !labels.is_empty() && labels.into_iter().all(|label| self.host_labels.contains(label))
     }
@@ -130,12 +130,12 @@ impl Site {
         };
         let none = || UnknownParty::NoCommonFamily(asked.source.clone(), asked.destination.clone());
         let (client, server) = Family::ALL.into_iter().filter(is_wanted).find_map(pair).ok_or_else(none)?;
-        let flow = Flow::asked(asked, client, server);
+        let flow = Flow::from_query(asked, client, server);
         let Some(request) = &asked.http else { return Ok(self.book.explain(&flow)) };
         let engine = self.book.engine();
-        let by_istio = engine.at(server).any(|(_, endpoint)| engine.is_asked_by_istio(endpoint));
-        let call = Call { http: Some(HttpCall::from(request)), by_istio };
-        Ok(self.book.explain_call(&flow, &Certificate::None, &call))
+        let by_istio = engine.endpoints_at(server).any(|(_, endpoint)| engine.has_istio_proxy(endpoint));
+        let call = ProxyRequest { http: Some(NormalizedRequest::from(request)), by_istio };
+        Ok(self.book.explain_request(&flow, &Certificate::None, &call))
     }
 
     /// Returns a rule's name and the file location of its policy.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tartan_model::Order;
 use tartan_objects::endpoint::selectable;
 use tartan_policy::form::{
-    Action, Endpoint, Kind, Policy, PolicyId, PortSet, Ports, Remote, Rule, Stage, Tier, Traffic,
+    Action, Endpoint, Kind, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic,
 };
 use tartan_policy::{Engine, Selector};
 
@@ -37,8 +37,11 @@ pub fn policy(number: u32) -> Policy {
     let namespace = format!("ns{}", number % NAMESPACES);
     let subject = format!("projectcalico.org/namespace == '{namespace}' && app == 'a{}'", number % 997);
     let from = format!("pcns.shared == 'yes' && role == 'r{}'", number % 10_007);
-    let remote =
-        Remote { selector: Some(from.parse::<Selector>().unwrap()), pods_only: true, ..Remote::default() };
+    let remote = PeerMatch {
+        selector: Some(from.parse::<Selector>().unwrap()),
+        pods_only: true,
+        ..PeerMatch::default()
+    };
     let server = PortSet { any_of: Some(vec![Ports::Range(80, 80)]), none_of: Vec::new() };
     Policy {
         id: PolicyId {
@@ -52,7 +55,7 @@ pub fn policy(number: u32) -> Policy {
         stages: BTreeSet::from([Stage::Local]),
         ingress: Some(vec![Rule {
             traffic: Some(vec![Traffic { protocol: 6, server, client: PortSet::default() }]),
-            remotes: Some(vec![remote]),
+            peers: Some(vec![remote]),
             ..Rule::new(0, Action::Allow)
         }]),
         egress: None,
@@ -60,7 +63,7 @@ pub fn policy(number: u32) -> Policy {
 }
 
 /// Returns an engine with this many endpoints and policies. 100 of the endpoints are local.
-pub fn filled(endpoints: u32, policies: u32) -> Engine<u32> {
+pub fn filled_engine(endpoints: u32, policies: u32) -> Engine<u32> {
     let mut engine = Engine::default();
     let shared: BTreeMap<_, _> = [("shared".to_owned(), "yes".to_owned())].into();
     for number in 0..NAMESPACES {

@@ -9,16 +9,16 @@ use crate::form::Action;
 
 /// A request for which a proxy needs an authorization decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
+pub struct ProxyRequest {
     /// The HTTP request, or `None` for a TCP connection that does not carry HTTP.
-    pub http: Option<HttpCall>,
+    pub http: Option<NormalizedRequest>,
     /// True if the proxy is an Istio proxy, which also enforces AuthorizationPolicies itself.
     pub by_istio: bool,
 }
 
 /// An HTTP request, normalized for comparison with rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HttpCall {
+pub struct NormalizedRequest {
     method: String,
     /// The ways in which servers may interpret the path. `None` if the path is malformed or too ambiguous.
     paths: Option<Vec<String>>,
@@ -37,9 +37,9 @@ pub enum Certificate {
     Of(ObjectName),
 }
 
-impl From<&HttpRequest> for HttpCall {
-    fn from(request: &HttpRequest) -> HttpCall {
-        HttpCall {
+impl From<&HttpRequest> for NormalizedRequest {
+    fn from(request: &HttpRequest) -> NormalizedRequest {
+        NormalizedRequest {
             method: request.method.clone(),
             paths: path::interpretations(&request.path),
             host: request.host.to_ascii_lowercase(),
@@ -51,7 +51,7 @@ impl From<&HttpRequest> for HttpCall {
 ///
 /// Matching fails closed. An unknown value matches deny rules and no others. If servers may interpret a method, path or
 /// host in several ways, a deny rule matches if any interpretation does, and other rules match only if all do.
-pub fn fits(condition: &CallMatch, call: &Call, action: Action) -> bool {
+pub fn matches_request(condition: &CallMatch, call: &ProxyRequest, action: Action) -> bool {
     let denies = action == Action::Deny;
     let CallMatch { methods, paths, hosts, is_left_to_istio } = condition;
     // The rule has conditions that only Istio can check. An Istio proxy enforces the whole rule itself, so a deny rule
@@ -59,7 +59,7 @@ pub fn fits(condition: &CallMatch, call: &Call, action: Action) -> bool {
     if *is_left_to_istio && call.by_istio == denies {
         return false;
     }
-    let Some(HttpCall { method, paths: interpretations, host }) = &call.http else {
+    let Some(NormalizedRequest { method, paths: interpretations, host }) = &call.http else {
         let has_http_condition = !(methods.is_any() && paths.is_any() && hosts.is_any());
         return denies || (*is_left_to_istio && !has_http_condition);
     };
@@ -171,7 +171,7 @@ fn matches_template(template: &str, path: &str) -> bool {
 
 /// Percent-decodes the path patterns of a condition, so that they can be compared with decoded request paths. A pattern
 /// with an encoded slash becomes two patterns, because such a request has two interpretations.
-pub(crate) fn without_escapes(mut condition: CallMatch) -> CallMatch {
+pub(crate) fn decode_path_patterns(mut condition: CallMatch) -> CallMatch {
     let decoders: [fn(&str) -> Option<String>; 2] = [path::decoded, path::decoded_in_segments];
     let interpretations = |pattern: &Pattern| {
         let read = |decoded: fn(&str) -> Option<String>| {
@@ -200,7 +200,7 @@ fn with_text(pattern: &Pattern, change: impl Fn(&str) -> String) -> Pattern {
 }
 
 /// Formats a request condition for display, for example `GET,HEAD /api/**`. Excluded values are prefixed with `!`.
-pub(crate) fn in_words(condition: &CallMatch) -> String {
+pub(crate) fn describe_condition(condition: &CallMatch) -> String {
     let CallMatch { methods, paths, hosts, is_left_to_istio } = condition;
     let mut words = format!("{} {}", format_patterns(methods), format_patterns(paths));
     if !hosts.is_any() {
@@ -234,8 +234,11 @@ mod tests {
         TextMatch { any_of: any_of.to_vec(), none_of: Vec::new() }
     }
 
-    fn call(request: &str, by_istio: bool) -> Call {
-        Call { http: Some(HttpCall::from(&request.parse::<HttpRequest>().unwrap())), by_istio }
+    fn call(request: &str, by_istio: bool) -> ProxyRequest {
+        ProxyRequest {
+            http: Some(NormalizedRequest::from(&request.parse::<HttpRequest>().unwrap())),
+            by_istio,
+        }
     }
 
     #[test]
@@ -243,7 +246,7 @@ mod tests {
         let paths = |template: &str, path: &str| {
             let condition =
                 CallMatch { paths: only(&[Pattern::Template(template.into())]), ..CallMatch::default() };
-            fits(&condition, &call(&format!("GET {path}"), false), Action::Allow)
+            matches_request(&condition, &call(&format!("GET {path}"), false), Action::Allow)
         };
         for (template, path, expected) in [
             ("/a/{*}", "/a/b", true),
@@ -259,22 +262,23 @@ mod tests {
         }
         let hosts = only(&[Pattern::Ends(".example.com".into()), Pattern::Exact("example.com:8080".into())]);
         let condition = CallMatch { hosts, ..CallMatch::default() };
-        let of_host = |host: &str| fits(&condition, &call(&format!("GET {host}/"), false), Action::Allow);
+        let of_host =
+            |host: &str| matches_request(&condition, &call(&format!("GET {host}/"), false), Action::Allow);
         let found = ["Shop.Example.com", "shop.example.com:80", "example.com:8080", "example.com", ""];
         assert_eq!(found.map(of_host), [true, true, true, false, false]);
     }
 
     #[test]
     fn unknown_values_match_only_deny_rules() {
-        let both = |condition: &CallMatch, call: &Call| {
-            [Action::Allow, Action::Deny].map(|action| fits(condition, call, action))
+        let both = |condition: &CallMatch, call: &ProxyRequest| {
+            [Action::Allow, Action::Deny].map(|action| matches_request(condition, call, action))
         };
         let paths = only(&[Pattern::Prefix("/api".into())]);
         let condition = CallMatch { paths, ..CallMatch::default() };
         assert_eq!(both(&condition, &call("GET /api/x", false)), [true; 2]);
         assert_eq!(both(&condition, &call("GET /x", false)), [false; 2]);
         assert_eq!(both(&condition, &call("GET /api%2", false)), [false, true]);
-        assert_eq!(both(&condition, &Call { http: None, by_istio: false }), [false, true]);
+        assert_eq!(both(&condition, &ProxyRequest { http: None, by_istio: false }), [false, true]);
         let get = CallMatch { methods: only(&[Pattern::Exact("GET".into())]), ..CallMatch::default() };
         assert_eq!(both(&get, &call("GET /api%2", false)), [true; 2], "the rule has no path condition");
         let admin = vec![Pattern::Exact("admin.example.com".into())];
@@ -296,7 +300,7 @@ mod tests {
     fn assert_matches(condition: &CallMatch, requests: &[(&str, [bool; 2])]) {
         for (request, expected) in requests {
             let call = call(request, false);
-            let found = [Action::Allow, Action::Deny].map(|action| fits(condition, &call, action));
+            let found = [Action::Allow, Action::Deny].map(|action| matches_request(condition, &call, action));
             assert_eq!(found, *expected, "{request} {condition:?}");
         }
     }
@@ -338,8 +342,9 @@ mod tests {
 
     #[test]
     fn encoded_slash_is_read_as_separator_and_as_data() {
-        let of =
-            |pattern: Pattern| without_escapes(CallMatch { paths: only(&[pattern]), ..CallMatch::default() });
+        let of = |pattern: Pattern| {
+            decode_path_patterns(CallMatch { paths: only(&[pattern]), ..CallMatch::default() })
+        };
         let one_segment = of(Pattern::Template("/users/{*}".into()));
         let unclear = [false, true];
         assert_matches(&one_segment, &[("GET /users/a%2fb", unclear), ("GET /users/a%5Cb", unclear)]);
@@ -358,9 +363,9 @@ mod tests {
             paths: only(&[Pattern::Prefix("/api/".into()), Pattern::Begins("/v".into())]),
             ..CallMatch::default()
         };
-        assert_eq!(in_words(&condition), "GET,HEAD /api/**,/v*");
+        assert_eq!(describe_condition(&condition), "GET,HEAD /api/**,/v*");
         condition.methods = TextMatch { any_of: Vec::new(), none_of: vec![word("DELETE")] };
         condition.hosts = only(&[Pattern::Any]);
-        assert_eq!(in_words(&condition), "*,!DELETE /api/**,/v* at *");
+        assert_eq!(describe_condition(&condition), "*,!DELETE /api/**,/v* at *");
     }
 }

@@ -7,7 +7,7 @@ use tartan_model::Family;
 
 use crate::engine::{Engine, Key};
 use crate::flow::Flow;
-use crate::form::{Direction, Endpoint, PortSet, Remote, Rule, Traffic};
+use crate::form::{Direction, Endpoint, PeerMatch, PortSet, Rule, Traffic};
 use crate::index::Slot;
 use crate::occupant::Occupant;
 use crate::ports::names_for;
@@ -58,7 +58,7 @@ impl<K: Key> Engine<K> {
         flow: &Flow,
         direction: Direction,
     ) -> Vec<RuleMatcher<'a, K>> {
-        let is_proxied = direction == Direction::Ingress && self.mesh_role(endpoint).is_asked();
+        let is_proxied = direction == Direction::Ingress && self.mesh_role(endpoint).is_proxied();
         let (_, other) = ends(flow, direction);
         let matcher = |other| RuleMatcher {
             engine: self,
@@ -75,7 +75,7 @@ impl<K: Key> Engine<K> {
 
     /// Returns the endpoints whose policies apply at an address: the pods that claim it, and at most one host endpoint.
     fn endpoints_to_evaluate(&self, address: IpAddr) -> impl Iterator<Item = (Slot, &Endpoint)> {
-        let pods = self.at(address).filter(|(_, endpoint)| !endpoint.is_host());
+        let pods = self.endpoints_at(address).filter(|(_, endpoint)| !endpoint.is_host());
         pods.chain(self.enforcing_host(address))
     }
 }
@@ -92,7 +92,7 @@ impl<'a, K: Key> RuleMatcher<'a, K> {
             _ => client_port,
         };
         let flow = Flow { client: server, server: client, protocol, port: reply_port, client_port: port };
-        let direction = of_answers(self.direction);
+        let direction = reply_direction(self.direction);
         Some(RuleMatcher { direction, flow, own: self.own.clone(), other: self.other.clone(), ..*self })
     }
 
@@ -104,12 +104,12 @@ impl<'a, K: Key> RuleMatcher<'a, K> {
 
     /// Returns true if the connection matches the rule, ignoring conditions on the request and the certificate.
     pub(crate) fn matches_connection(&self, rule: &Rule) -> bool {
-        let any_peer = [Remote::default()];
-        let remotes = rule.remotes.as_deref().unwrap_or(&any_peer);
+        let any_peer = [PeerMatch::default()];
+        let remotes = rule.peers.as_deref().unwrap_or(&any_peer);
         rule.family.is_none_or(|family| family == Family::of(self.flow.client))
             && rule.not_protocol != Some(self.flow.protocol)
-            && rule.own.as_ref().is_none_or(|own| self.own.is(own))
-            && remotes.iter().any(|remote| self.other.is(remote) && self.matches_ports(rule, remote))
+            && rule.own.as_ref().is_none_or(|own| self.own.matches(own))
+            && remotes.iter().any(|remote| self.other.matches(remote) && self.matches_ports(rule, remote))
     }
 
     /// Returns true if the rule restricts the client port for this connection's protocol.
@@ -120,11 +120,11 @@ impl<'a, K: Key> RuleMatcher<'a, K> {
 
     /// Returns true if the connection's protocol and ports match the rule. The peer's named ports count only if the
     /// peer matches the selector in `remote`.
-    fn matches_ports(&self, rule: &Rule, remote: &Remote) -> bool {
+    fn matches_ports(&self, rule: &Rule, remote: &PeerMatch) -> bool {
         let Flow { protocol, port, client_port, .. } = self.flow;
         let has_labels = self.engine.matches_own_selector(self.slot, rule);
         let own = |port| names_for(self.endpoint.ports.iter().filter(|_| has_labels), protocol, port);
-        let other = |port| names_for(self.other.callers(remote).flatten(), protocol, port);
+        let other = |port| names_for(self.other.named_ports(remote).flatten(), protocol, port);
         let (of_server, of_client) = match self.direction {
             Direction::Ingress => (own(port), other(client_port)),
             Direction::Egress => (other(port), own(client_port)),
@@ -147,7 +147,7 @@ fn ends(flow: &Flow, direction: Direction) -> (IpAddr, IpAddr) {
 }
 
 /// Returns the direction of reply packets, for stages that evaluate each packet on its own.
-pub(crate) fn of_answers(direction: Direction) -> Direction {
+pub(crate) fn reply_direction(direction: Direction) -> Direction {
     match direction {
         Direction::Ingress => Direction::Egress,
         Direction::Egress => Direction::Ingress,

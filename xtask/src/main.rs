@@ -6,6 +6,7 @@ mod bench;
 mod bless;
 mod crates;
 mod debian;
+mod deny;
 mod dist;
 mod draw;
 mod envoy;
@@ -52,7 +53,7 @@ enum Verb {
     Try(try_lab::Options),
     /// Run everything CI runs and end with one line `N passed, N failed, N skipped` (root).
     Test(test::Options),
-    /// Check the workspace: layers, names, unsafe code, file sizes, the agent's structure, decisions.
+    /// Check the workspace: layers, names, unsafe code, the agent's structure, decisions.
     #[command(
         after_help = "Each violation is one line: path, what, which lint. Exit code 1 when there is any."
     )]

@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use crate::crates::Crates;
 use crate::stop::Stop;
 use crate::testing::{self, Golden, Part, Selection, Tally};
-use crate::{debian, kubernetes, machine, run, tidy};
+use crate::{debian, deny, kubernetes, machine, run, tidy};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,6 +41,7 @@ pub(crate) enum Step {
     Packages,
     Format,
     Tidy,
+    Deny,
     Clippy,
     Build,
     Unit,
@@ -89,6 +90,7 @@ impl Step {
             Step::Format => "cargo fmt --all --check",
             Step::Clippy => "cargo clippy --workspace --all-targets -- -D warnings",
             Step::Tidy => "lints for the workspace (cargo xtask tidy)",
+            Step::Deny => "cargo deny check bans licenses sources",
             Step::Build => "cargo build --workspace --bins --tests",
             Step::Unit => "the tests of all packages but tartan-scenarios and tartan-kubernetes",
             Step::Scenarios => "the tests of tartan-scenarios: labs in network namespaces (root)",
@@ -156,6 +158,7 @@ impl Run<'_> {
                 self.crates.build("clippy", &["--workspace", "--all-targets", "--", "-D", "warnings"])
             }
             Step::Tidy => tidy::run(self.root),
+            Step::Deny => deny::run(self.root),
             Step::Build => self.build(),
             Step::Unit => self.tests(Part::Unit, self.cores + MORE),
             Step::Scenarios => self.tests(Part::Scenarios, self.labs),

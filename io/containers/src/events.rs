@@ -78,6 +78,7 @@ impl Events {
 }
 
 /// Asks for the events since a time, in seconds since 1970, or else from now on. Returns the answer, and when it will end.
+#[expect(clippy::disallowed_methods, reason = "the API selects events by their timestamps")]
 async fn ask(
     sender: &mut SendRequest<Full<Bytes>>,
     path: &str,

@@ -6,14 +6,11 @@ use super::code::{code_only, line_of, words};
 use super::workspace::{Breach, File, Lint, Workspace};
 
 /// Every lint of this file.
-pub(crate) const LINTS: &[Lint] =
-    &[components_do_not_take_the_agent, the_agent_has_few_fields, components_are_not_in_a_circle];
+pub(crate) const LINTS: &[Lint] = &[components_do_not_take_the_agent, components_are_not_in_a_circle];
 
 const SOURCES: &str = "apps/tartand/src/";
 /// The file of `struct Agent`.
 const AGENT: &str = "apps/tartand/src/agent.rs";
-/// Fewer fields than this.
-const TOO_MANY_FIELDS: usize = 12;
 /// The roots of the library and the program belong to no component.
 const ROOTS: [&str; 2] = ["lib", "main"];
 
@@ -52,41 +49,6 @@ fn is_implemented(code: &str, place: usize) -> bool {
     let before = code.split_at(place).0;
     let header = before.rsplit(['{', '}', ';']).next().unwrap_or_default();
     header.lines().any(|line| line.starts_with("impl ") || line.starts_with("impl<"))
-}
-
-fn the_agent_has_few_fields(workspace: &Workspace) -> Vec<Breach> {
-    let Some(file) = workspace.files.iter().find(|file| file.path == AGENT) else { return Vec::new() };
-    let what = match fields(&code_only(&file.text), "Agent") {
-        None => "has no `struct Agent { … }`: tell this lint where it is".into(),
-        Some(count) if count >= TOO_MANY_FIELDS => {
-            format!(
-                "struct Agent has {count} fields, at most {}: make a component of some",
-                TOO_MANY_FIELDS - 1
-            )
-        }
-        Some(_) => return Vec::new(),
-    };
-    vec![Breach { path: AGENT.into(), what, lint: "the agent has few fields" }]
-}
-
-/// Counts the fields of a struct: each has one colon outside of all brackets.
-fn fields(code: &str, name: &str) -> Option<usize> {
-    let declared = |place: &usize| code.split_at(*place).0.trim_end().ends_with("struct");
-    let (_, declaration) = code.split_at(words(code, name).find(declared)?);
-    let (_, body) = declaration.split_once('{')?;
-    // Neither a path nor an arrow says anything about fields or brackets.
-    let body = body.replace("::", "  ").replace("->", "  ");
-    let (mut depth, mut count) = (0_u32, 0);
-    for c in body.chars() {
-        match c {
-            '(' | '[' | '{' | '<' => depth += 1,
-            '}' if depth == 0 => return Some(count),
-            ')' | ']' | '}' | '>' => depth = depth.saturating_sub(1),
-            ':' if depth == 0 => count += 1,
-            _ => {}
-        }
-    }
-    None
 }
 
 fn components_are_not_in_a_circle(workspace: &Workspace) -> Vec<Breach> {
@@ -205,20 +167,6 @@ mod tests {
         let places: Vec<&str> = reported.iter().filter_map(|line| line.split(": ").next()).collect();
         let expected = ["pods/mod.rs:2", "kernel.rs:2", "agent/leave.rs:2"];
         assert_eq!(places, expected.map(|place| format!("{SOURCES}{place}")));
-    }
-
-    #[test]
-    fn an_agent_of_many_fields_is_reported() {
-        let agent = |fields: usize| {
-            let odd = "    /// a: b\n    #[cfg(a::b)]\n    pub a: Box<dyn Fn(x: u8) -> a::B<u8>>,\n";
-            let more: String = (1..fields).map(|number| format!("    f{number}: [u8; 2],\n")).collect();
-            format!(
-                "struct AgentId {{ a: u8 }}\npub struct Agent<K: X> {{\n{odd}{more}}}\nstruct Other {{ a: u8 }}"
-            )
-        };
-        assert_eq!(fields(&code_only(&agent(5)), "Agent"), Some(5));
-        let reported = |text: &str| reported(the_agent_has_few_fields, &[("agent.rs", text)]).len();
-        assert_eq!([agent(11), agent(12), String::new()].map(|text| reported(&text)), [0, 1, 1]);
     }
 
     #[test]

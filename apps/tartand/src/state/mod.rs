@@ -43,6 +43,7 @@ impl NodeState {
     ///
     /// # Errors
     /// When the journal cannot be read.
+    #[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
     pub(crate) fn restore(identity: &Identity, journal: Journal) -> anyhow::Result<NodeState> {
         let updates = journal.updates()?;
         let mut state = NodeState {
@@ -256,6 +257,7 @@ impl NodeState {
 }
 
 /// Milliseconds since 1970, by the wall clock: for the order of what nodes write apart from each other, and for people.
+#[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
 pub(crate) fn unix_millis() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -269,6 +271,7 @@ pub(crate) fn time_of_millis(millis: u64) -> String {
 }
 
 /// The time of day at `then`, as RFC 3339. It is counted back from this very moment, so that a later answer has the same.
+#[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
 pub(crate) fn time_of(then: Instant) -> String {
     let then = SystemTime::now().checked_sub(then.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
     humantime::format_rfc3339_seconds(then).to_string()

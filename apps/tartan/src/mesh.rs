@@ -120,9 +120,7 @@ impl NewPassword {
 /// When there is one already, or the file cannot be written.
 pub(crate) fn password(file: Option<PathBuf>, next: bool) -> Result<NewPassword> {
     let mut random = [0; Password::RANDOM_BYTES];
-    File::open("/dev/urandom")
-        .and_then(|mut file| file.read_exact(&mut random))
-        .context("cannot read /dev/urandom")?;
+    getrandom::fill(&mut random).context("cannot get random bytes from the kernel")?;
     let password = Password::generate(&random);
     let Some(file) = file else {
         return Ok(NewPassword::Printed { password: password.text().to_owned() });

@@ -1,7 +1,7 @@
 //! Who this node is: an id kept on disk, a name, and a lock so that only one agent runs.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::thread::sleep;
@@ -239,7 +239,7 @@ fn keep(path: &Path, stored: &impl Serialize) -> anyhow::Result<()> {
 
 /// Fills the bytes from the kernel's random source.
 pub(crate) fn random(bytes: &mut [u8]) -> anyhow::Result<()> {
-    File::open("/dev/urandom").and_then(|mut file| file.read_exact(bytes)).context("cannot read /dev/urandom")
+    getrandom::fill(bytes).context("cannot get random bytes from the kernel")
 }
 
 /// A random number; 0 where there is none to be had.

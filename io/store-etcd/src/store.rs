@@ -1,9 +1,7 @@
 //! The driver: every verb of the store as one transaction.
 
 use std::fmt;
-use std::fs::File;
 use std::future::Future;
-use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -300,8 +298,8 @@ async fn mark(client: &Client) -> Result<(), Fault> {
     let key = client.url.marker();
     let spoilt = |reason: String| Fault::Spoilt { key: String::from_utf8_lossy(&key).into_owned(), reason };
     let mut chance = [0; 16];
-    let read = File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut chance));
-    read.map_err(|error| spoilt(format!("cannot read /dev/urandom: {error}")))?;
+    getrandom::fill(&mut chance)
+        .map_err(|error| spoilt(format!("cannot get random bytes from the kernel: {error}")))?;
     let id = chance.iter().map(|byte| format!("{byte:02x}")).collect();
     let text =
         serde_json::to_vec(&Marker { format: FORMAT, id }).map_err(|error| spoilt(error.to_string()))?;

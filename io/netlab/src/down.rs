@@ -28,7 +28,7 @@ pub fn down(lab: &LabName) -> Result<bool> {
     let mut results = vec![end_processes(&names)];
     results.extend(names.iter().map(|name| Ok(netns::remove(name).map(drop)?)));
     results.push(remove_folder(&lab.directory()));
-    results.push(leave());
+    results.push(shared::leave());
     gather(&format!("lab {lab} is not completely down; try again"), results)?;
     Ok(had_files || !names.is_empty())
 }
@@ -70,18 +70,6 @@ pub(crate) fn end_processes(names: &[String]) -> Result<()> {
         [] => Ok(()),
         left => bail!("processes {left:?} do not end, not even by SIGKILL"),
     }
-}
-
-/// What all labs share goes with the last of them.
-fn leave() -> Result<()> {
-    match fs::remove_dir(DIRECTORY) {
-        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => return Ok(()),
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error).with_context(|| format!("cannot remove {DIRECTORY}"));
-        }
-        _ => {}
-    }
-    shared::unshare_namespaces().map(drop)
 }
 
 /// Agents mount what keeps their programs (proc_pid_mountinfo(5)).

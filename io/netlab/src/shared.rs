@@ -1,17 +1,22 @@
-//! The folder of named namespaces, `/run/netns`, which must be a mount point that is shared (ip-netns(8)).
+//! The two directories that all labs share: `/run/tartan-lab`, and `/run/netns`, which must be a shared mount point (ip-netns(8)).
 //!
-//! On a machine where nobody made it one yet, the lab mounts a small file system there whose source bears the lab's
-//! mark: so the last `down` finds it by looking at the mounts, also when no file is left, and takes it away.
+//! If `/run/netns` is not a mount point yet, the first lab mounts a small file system there, and the last lab removes it. The
+//! source of that mount marks it as the lab's, so it is recognized even when no other file is left.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount, umount};
 use tartan_kernel::netns;
 
+use crate::names::{DIRECTORY, LabName};
+
+/// The parent of both directories. It is locked instead of a lock file, which would be left behind.
+const PARENT: &str = "/run";
 /// The mark on a mount over a folder that was there.
 const MARK: &str = "tartan-lab";
 /// The mark on a mount over a folder that we made.
@@ -19,11 +24,49 @@ const MARK_WITH_FOLDER: &str = "tartan-lab-folder";
 /// Names need no room but their inodes.
 const OPTIONS: &str = "size=1m,mode=755";
 
-/// Makes the folder a mount point if nobody has; leaves it alone if anything is in it.
+/// Creates a lab's directory, which keeps other labs from removing the shared ones. Returns false if it already exists.
 ///
 /// # Errors
-/// When it cannot be mounted.
+/// Fails if a directory cannot be created or mounted.
+pub(crate) fn join(lab: &LabName) -> Result<bool> {
+    let _lock = lock()?;
+    fs::create_dir_all(DIRECTORY).with_context(|| format!("cannot create {DIRECTORY}"))?;
+    match fs::create_dir(lab.directory()) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+        created => {
+            created.map(|()| true).with_context(|| format!("cannot create {}", lab.directory().display()))
+        }
+    }
+}
+
+/// Removes the shared directories if no lab is left.
+///
+/// # Errors
+/// Fails if one of them cannot be read, unmounted or removed.
+pub(crate) fn leave() -> Result<()> {
+    let _lock = lock()?;
+    match fs::remove_dir(DIRECTORY) {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {DIRECTORY}"))
+        }
+        _ => unshare_namespaces(),
+    }
+}
+
+/// Serializes changes to the shared directories. Each change inspects them first, and another lab must not act in between.
+fn lock() -> Result<Flock<File>> {
+    let parent = File::open(PARENT).with_context(|| format!("cannot open {PARENT}"))?;
+    let locked = Flock::lock(parent, FlockArg::LockExclusive);
+    locked.map_err(|(_, errno)| errno).with_context(|| format!("cannot lock {PARENT}"))
+}
+
+/// Mounts a file system at `/run/netns`, unless it is a mount point already or contains anything.
+///
+/// # Errors
+/// Fails if the directory cannot be created, read or mounted.
 pub(crate) fn share_namespaces() -> Result<()> {
+    let _lock = lock()?;
     let folder = Path::new(netns::DIRECTORY);
     if mount_source(folder)?.is_some() {
         return Ok(());
@@ -33,36 +76,37 @@ pub(crate) fn share_namespaces() -> Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => MARK,
         Err(error) => return Err(error).with_context(|| format!("cannot create {}", folder.display())),
     };
-    if fs::read_dir(folder)?.next().is_some() {
+    if !is_empty(folder)? {
         return Ok(());
     }
     mount(Some(mark), folder, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(OPTIONS))
         .with_context(|| format!("cannot mount a file system at {}", folder.display()))
 }
 
-/// Undoes [`share_namespaces`] if no name is left in the folder; true if it did.
-///
-/// # Errors
-/// When the mount is ours and cannot be undone.
-pub(crate) fn unshare_namespaces() -> Result<bool> {
+/// Undoes [`share_namespaces`] if no namespace is left.
+fn unshare_namespaces() -> Result<()> {
     let folder = Path::new(netns::DIRECTORY);
     let source = mount_source(folder)?;
     let Some(mark) = source.filter(|source| [MARK, MARK_WITH_FOLDER].contains(&source.as_str())) else {
-        return Ok(false);
+        return Ok(());
     };
-    if fs::read_dir(folder)?.next().is_some() {
-        return Ok(false);
+    if !is_empty(folder)? {
+        return Ok(());
     }
     match umount(folder) {
         Ok(()) => {}
-        // Somebody is just making a namespace there.
-        Err(Errno::EBUSY) => return Ok(false),
+        // Another program is creating a namespace there.
+        Err(Errno::EBUSY) => return Ok(()),
         Err(errno) => return Err(errno).with_context(|| format!("cannot unmount {}", folder.display())),
     }
     if mark == MARK_WITH_FOLDER {
         fs::remove_dir(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
     }
-    Ok(true)
+    Ok(())
+}
+
+fn is_empty(folder: &Path) -> Result<bool> {
+    Ok(fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?.next().is_none())
 }
 
 /// What is mounted at a path, the topmost; None if it is no mount point.

@@ -1,8 +1,6 @@
 //! Bringing a lab up.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -17,14 +15,14 @@ use tartan_objects::object::Object;
 
 use crate::down::{down, namespaces};
 use crate::error::{Interrupted, Usage, require_root};
-use crate::names::{DIRECTORY, LabName, LabNode};
+use crate::names::{LabName, LabNode};
 use crate::pod::{self, NewPod};
 use crate::programs::Programs;
 use crate::progress::Progress;
 use crate::state::{self, MAX_NODES, MAX_PODS, NodeState, State};
 use crate::store::LabStore;
 use crate::wire::Layout;
-use crate::{agent, cni, network, parallel, wire};
+use crate::{agent, cni, network, parallel, shared, wire};
 
 /// How many pods are made at once.
 const PODS_AT_ONCE: usize = 16;
@@ -124,18 +122,10 @@ fn claim(lab: &LabName) -> Result<()> {
              or bring up another beside it: tartan lab up --name OTHER"
         ))
     };
-    if !namespaces(lab)?.is_empty() {
+    if !namespaces(lab)?.is_empty() || !shared::join(lab)? {
         bail!(taken());
     }
-    loop {
-        fs::create_dir_all(DIRECTORY).with_context(|| format!("cannot create {DIRECTORY}"))?;
-        match fs::create_dir(lab.directory()) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(taken()),
-            // The `down` of the last other lab has just removed the folder of all.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            other => return other.with_context(|| format!("cannot create {}", lab.directory().display())),
-        }
-    }
+    Ok(())
 }
 
 struct Building<'a> {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tartan_netlab::down::remove_folder;
-use tartan_scenarios::{Lab, Traces, lock, programs, run, wait_until};
+use tartan_scenarios::{Lab, Traces, lock, programs, run, run_command, wait_until};
 
 #[test]
 fn down_leaves_nothing() {
@@ -56,6 +56,25 @@ fn down_ends_what_people_left_running_in_a_lab() {
     lab.down();
     assert!(left.wait().expect("it ended").code().is_none(), "a signal ended it");
     before.assert_unchanged();
+}
+
+/// The last `down` removes the directories that all labs share, so concurrent ones race for them.
+#[test]
+fn down_succeeds_while_other_labs_go_down() {
+    let _lock = lock();
+    // A private /run has no labs or namespaces of other tests, so that every `down` is the last one.
+    // strace pauses the first one after it has found the mount and before it reads the directory.
+    let script = r#"mount -t tmpfs run /run
+        mkdir /run/netns /run/tartan-lab
+        mount -t tmpfs tartan-lab-folder /run/netns
+        strace -o /dev/null -P /run/netns -e inject=openat:delay_enter=300ms "$0" lab down --name a >&2 &
+        timeout 10 sh -c 'while [ -d /run/tartan-lab ]; do sleep 0.01; done; sleep 0.1'
+        "$0" lab down --name b >&2
+        wait $!
+        ls /run"#;
+    let mut shell = Command::new("unshare");
+    let run = run_command(shell.args(["--mount", "sh", "-ec", script]).arg(programs().join("tartan"))).ok();
+    assert_eq!(run.stdout, "", "nothing is left in /run");
 }
 
 #[test]

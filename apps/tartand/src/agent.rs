@@ -23,9 +23,11 @@ use crate::event::{Event, Events};
 use crate::health::Prober;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
 use crate::metrics::Metrics;
+use crate::name_status::NameStatus;
 use crate::node::Identity;
 use crate::pods::{PodRequest, Pods};
 use crate::poll::PollSet;
+use crate::proxies::Proxies;
 use crate::query::{Query, View};
 use crate::reply::failure;
 use crate::routing::{RouteSink, Routing};
@@ -82,6 +84,8 @@ pub struct Agent<K> {
     kernel: KernelSync<K>,
     routing: Routing,
     pods: Pods,
+    proxies: Proxies,
+    names: NameStatus,
     cluster: ClusterSync,
     prober: Prober,
     tunnel: Tunnel,
@@ -112,7 +116,7 @@ impl<K: NodeKernel> Agent<K> {
         if parts.cluster.lends_addresses() {
             state.apply(Update::LendsAddresses);
         }
-        let pods = Pods::restore(&state, &parts.kernel, parts.authorizer)?;
+        let pods = Pods::restore(&state, &parts.kernel)?;
         let denials = DenialLog::open(&parts.kernel, now);
         if parts.kernel.marks_addresses() {
             state.apply(Update::MarksAddresses);
@@ -126,6 +130,8 @@ impl<K: NodeKernel> Agent<K> {
             kernel,
             routing: Routing::new(parts.routes),
             pods,
+            proxies: Proxies::new(parts.authorizer),
+            names: NameStatus::default(),
             cluster: ClusterSync::new(parts.cluster),
             prober,
             tunnel: Tunnel::new(parts.tunnel, now),
@@ -207,6 +213,7 @@ impl<K: NodeKernel> Agent<K> {
             self.kernel.deadline(),
             self.routing.deadline(),
             self.pods.deadline(),
+            self.proxies.deadline(),
             self.cluster.deadline(),
             self.tunnel.deadline(),
         ];
@@ -224,7 +231,7 @@ impl<K: NodeKernel> Agent<K> {
         timer.lap("kernel");
         self.is_unfinished = true;
         for _ in 0..MAX_ROUNDS {
-            self.pods.serve_proxies(&mut self.state, &self.kernel, now);
+            self.proxies.serve(&mut self.state, &self.kernel, now);
             timer.lap("pods");
             self.decide(now);
             timer.lap("decisions");
@@ -237,7 +244,7 @@ impl<K: NodeKernel> Agent<K> {
             let is_leaving =
                 self.cluster.advance_leave(&mut self.state, &mut self.kernel, has_withdrawn, now);
             timer.lap("cluster");
-            let is_moving = self.pods.advance(&mut self.state, &mut self.kernel, now);
+            let is_moving = self.pods.advance(&mut self.state, &mut self.kernel, &self.names, now);
             timer.lap("pods");
             if !is_leaving && !is_moving && !self.state.is_dirty() {
                 self.is_unfinished = false;
@@ -270,6 +277,7 @@ impl<K: NodeKernel> Agent<K> {
                 }
                 Event::Routes(event) => self.routing.handle(event),
                 Event::Tunnel(event) => self.tunnel.handle(event, &mut self.state),
+                Event::Names(failure) => self.names.set_failure(failure),
                 Event::Query(query) => queries.push(query),
             }
         }
@@ -281,7 +289,7 @@ impl<K: NodeKernel> Agent<K> {
         let mut needs = queries.iter().fold(Needs::NOTHING, |needs, query| needs.and(query.needs));
         // Only a person who looks at the node wants to know whom a silent proxy lets in.
         let is_person = needs.foreign_rules == Freshness::Now;
-        needs.connections |= is_person && self.pods.has_silent_proxies(&self.state, now);
+        needs.connections |= is_person && self.proxies.has_silent(&self.state, now);
         self.kernel.refresh(needs, &self.state, now);
         if needs.kernel {
             self.state.check_journal();
@@ -316,7 +324,7 @@ impl<K: NodeKernel> Agent<K> {
         self.prober.update_sizes(self.state.world(), now);
         // Before the kernel changes, and before anybody is told that policies are in force.
         let touched = self.state.take_touched();
-        self.pods.forget_answers(&touched);
+        self.proxies.forget_answers(&touched);
     }
 
     fn answer(&mut self, queries: Vec<Query>, now: Instant) {
@@ -325,6 +333,8 @@ impl<K: NodeKernel> Agent<K> {
             kernel: self.kernel.view(),
             routing: &self.routing,
             pods: &self.pods,
+            proxies: &self.proxies,
+            names: &self.names,
             cluster: &self.cluster,
             prober: &self.prober,
             tunnel: &self.tunnel,

@@ -31,6 +31,8 @@ pub enum Event {
     Routes(RouteEvent),
     /// The sleeve reports.
     Tunnel(TunnelEvent),
+    /// The DNS server for containers reports why it does not answer, or `None` when it does.
+    Names(Option<String>),
     /// Somebody wants to know something.
     Query(Query),
 }

@@ -14,7 +14,6 @@ use tartan_dns::{Directory, NameServer, NotNow};
 use crate::containers::InternalSubnets;
 use crate::event::{Event, Inbox};
 use crate::kernel::Needs;
-use crate::pods::{PodRequest, RuntimeReport};
 use crate::query::View;
 use crate::reply::error_chain;
 
@@ -83,7 +82,7 @@ impl Service {
             let failure = self.follow(NAME_SERVERS.into_iter().filter(is_here).collect());
             if failure != self.failure {
                 self.failure.clone_from(&failure);
-                self.inbox.put(Event::Pod(PodRequest::Report(RuntimeReport::Names(failure))));
+                self.inbox.put(Event::Names(failure));
             }
             if stopped.recv_timeout(LOOK) != Err(RecvTimeoutError::Timeout) {
                 return;

@@ -46,7 +46,7 @@ pub(super) fn collect(
     metrics.healthy.set(i64::from(view.reasons(members).is_empty()));
     metrics.ready.set(i64::from(view.unreadiness(members, is_answering).is_empty()));
     metrics.endpoints.set(count(view.state.world().workloads.endpoints().count()));
-    metrics.authorizer.set_pods(count(view.pods.answered_proxies()));
+    metrics.authorizer.set_pods(count(view.proxies.answered()));
     let kind = KindLabels { kind: view.cluster.kind() };
     metrics.store_connected.get_or_create(&kind).set(i64::from(view.is_connected(is_answering)));
     collect_peers(view, metrics);

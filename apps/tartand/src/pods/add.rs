@@ -13,6 +13,7 @@ use tartan_model::{AttachmentKey, Mac, NameError, NetnsPlace, Runtime};
 use tracing::info;
 
 use crate::kernel::{KernelSync, NodeKernel};
+use crate::name_status::NameStatus;
 use crate::node::random;
 use crate::pods::{Pods, inside, of_pod};
 use crate::reply::{Reply, failure, kernel_failure};
@@ -257,6 +258,7 @@ impl Pods {
         &mut self,
         state: &mut NodeState,
         kernel: &mut KernelSync<impl NodeKernel>,
+        names: &NameStatus,
     ) -> bool {
         let adds = std::mem::take(&mut self.attaching);
         let moved = !adds.is_empty();
@@ -274,7 +276,7 @@ impl Pods {
                     kernel.release(&key);
                     // From now on the link is wanted without a namespace to make it in, as after a restart.
                     state.mark_dirty(Scope::Endpoint(key));
-                    add.reply.send(Ok(Added { name_servers: self.name_servers(state), ..answer }));
+                    add.reply.send(Ok(Added { name_servers: names.servers(state.world()), ..answer }));
                 }
                 Err(failure) => {
                     self.abort_attach(key, state, kernel);

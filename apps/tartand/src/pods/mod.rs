@@ -8,13 +8,11 @@ mod check;
 mod connections;
 mod del;
 mod inside;
-mod proxies;
 mod recreate;
 mod request;
 mod runtimes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_api::cni::Add;
@@ -25,18 +23,18 @@ use tartan_fault::{Point, reach};
 use tartan_kernel::netns::NetnsId;
 use tartan_model::{AttachmentKey, IfName, PodName};
 
+pub(crate) use recreate::open_place;
 pub use request::PodRequest;
 pub use runtimes::{DockerStatus, RuntimeReport};
 
-use crate::authorizer::Authorizer;
 use crate::cluster::names;
 use crate::kernel::{KernelSync, NodeKernel};
+use crate::name_status::NameStatus;
 use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 use add::{AddInProgress, QueuedAdd};
 use check::QueuedCheck;
 use del::DelInProgress;
-use proxies::Proxies;
 use recreate::InterfaceFailure;
 use runtimes::Runtimes;
 
@@ -65,7 +63,6 @@ pub struct Pods {
     has_sought_lost: bool,
     retry_at: Option<Instant>,
     runtimes: Runtimes,
-    proxies: Proxies,
 }
 
 impl Pods {
@@ -73,11 +70,7 @@ impl Pods {
     ///
     /// # Errors
     /// When the node's own namespace cannot be told from others.
-    pub(crate) fn restore(
-        state: &NodeState,
-        kernel: &impl NodeKernel,
-        authorizer: Arc<dyn Authorizer>,
-    ) -> anyhow::Result<Pods> {
+    pub(crate) fn restore(state: &NodeState, kernel: &impl NodeKernel) -> anyhow::Result<Pods> {
         Ok(Pods {
             own_netns: kernel.own_netns()?,
             queued: Vec::new(),
@@ -93,7 +86,6 @@ impl Pods {
             has_sought_lost: false,
             retry_at: None,
             runtimes: Runtimes::default(),
-            proxies: Proxies::new(authorizer),
         })
     }
 
@@ -146,6 +138,7 @@ impl Pods {
         &mut self,
         state: &mut NodeState,
         kernel: &mut KernelSync<impl NodeKernel>,
+        names: &NameStatus,
         now: Instant,
     ) -> bool {
         self.report_lost(state, kernel);
@@ -155,7 +148,7 @@ impl Pods {
         }
         self.unattended.extend(state.retry_journal(now));
         let mut moved = self.advance_dels(state, kernel);
-        moved |= self.advance_adds(state, kernel);
+        moved |= self.advance_adds(state, kernel, names);
         moved |= self.begin_adds(state, kernel, now);
         moved |= self.answer_reservations(state, now);
         moved |= self.enter_containers(state, kernel);
@@ -224,7 +217,7 @@ impl Pods {
     /// When the event loop has to tick for pods.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let adds = self.queued.iter().map(QueuedAdd::deadline);
-        adds.chain(self.retry_at).chain(self.runtimes.deadline()).chain(self.proxies.deadline()).min()
+        adds.chain(self.retry_at).chain(self.runtimes.deadline()).min()
     }
 
     /// Schedules what this tick could not do.

@@ -17,8 +17,8 @@ use crate::state::NodeState;
 
 /// Why an interface is not there, or not as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct InterfaceFailure {
-    pub(super) reason: String,
+pub(crate) struct InterfaceFailure {
+    pub(crate) reason: String,
     /// Its namespace is gone, so trying again does not help.
     pub(super) permanent: bool,
     /// The pod's end is not as the node's is to be.
@@ -223,7 +223,7 @@ fn begin_recreation(
 }
 
 /// Opens the namespace that an interface was added in, if its path still leads there.
-pub(super) fn open_place(endpoint: &Endpoint, kernel: &impl NodeKernel) -> Result<OwnedFd, InterfaceFailure> {
+pub(crate) fn open_place(endpoint: &Endpoint, kernel: &impl NodeKernel) -> Result<OwnedFd, InterfaceFailure> {
     let Endpoint { pod, netns: place, .. } = endpoint;
     let found = kernel.open_netns(Path::new(&place.path)).map_err(|error| {
         let permanent = match &error {

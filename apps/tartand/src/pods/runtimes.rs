@@ -2,13 +2,12 @@
 //! containers, and how dealing with both goes.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Instant;
 
 use tartan_api::rpc::Failure;
-use tartan_decide::{EndpointChoice, Refused, Reservation, Update, query};
+use tartan_decide::{EndpointChoice, Refused, Reservation, Update};
 use tartan_model::{AttachmentKey, InterfaceAddress, NetnsPlace};
 
 use crate::kernel::{KernelSync, NodeKernel};
@@ -25,8 +24,6 @@ pub enum RuntimeReport {
     Docker(DockerStatus),
     /// Whose labels podman does not tell, and why, as people read it; None if it tells all.
     Podman(Option<String>),
-    /// Why questions for containers' names are not answered; None if they are.
-    Names(Option<String>),
 }
 
 /// What is wrong with Docker.
@@ -46,8 +43,6 @@ pub(crate) struct Runtimes {
     pub(crate) docker: DockerStatus,
     /// Whose labels podman does not tell, and why.
     pub(crate) podman: Option<String>,
-    /// Why questions for containers' names are not answered.
-    pub(crate) names: Option<String>,
     reserving: Vec<QueuedReservation>,
     /// Interfaces of containers that run, to be found where Docker has moved them.
     moved: BTreeSet<AttachmentKey>,
@@ -69,7 +64,6 @@ impl Runtimes {
         match report {
             RuntimeReport::Docker(status) => self.docker = status,
             RuntimeReport::Podman(failure) => self.podman = failure,
-            RuntimeReport::Names(failure) => self.names = failure,
         }
     }
 
@@ -85,12 +79,6 @@ impl Runtimes {
 }
 
 impl Pods {
-    /// The addresses at which this node answers questions for containers' names. There are none while it cannot: podman's containers
-    /// would ask nobody else.
-    pub(crate) fn name_servers(&self, state: &NodeState) -> Vec<IpAddr> {
-        if self.runtimes.names.is_some() { Vec::new() } else { query::name_servers(state.world()) }
-    }
-
     /// Answers every reservation that can be answered; returns whether there was one.
     pub(super) fn answer_reservations(&mut self, state: &mut NodeState, now: Instant) -> bool {
         let mut moved = false;

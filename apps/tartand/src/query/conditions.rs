@@ -362,7 +362,7 @@ impl View<'_> {
 
     /// Pods that clients reach past a proxy which should ask about them.
     fn silent_proxies(&self) -> impl Iterator<Item = Report> {
-        let silent = self.pods.silent_proxies(self.now);
+        let silent = self.proxies.silent(self.now);
         let reached = query::reached_by_calls(self.state.world(), &silent, self.kernel.connections());
         reached.into_iter().map(|(pod, port)| {
             let message = format!(

@@ -113,7 +113,7 @@ impl View<'_> {
         let has_containers = self.wanted_endpoints().any(|endpoint| endpoint.container.is_some());
         let is_old = query::lacks_name_servers(self.state.world()) && has_containers;
         let old_kernel = is_old.then_some("this kernel is older than Linux 5.18");
-        let reason = old_kernel.or(self.pods.runtimes().names.as_deref())?;
+        let reason = old_kernel.or(self.names.failure())?;
         Some(Report::new("NamesNotServed", format!("containers do not find each other by name: {reason}")))
     }
 }

@@ -25,7 +25,9 @@ use crate::cluster::{ClusterSync, KnownNode, KnownNodes, Members};
 use crate::denials::DenialLog;
 use crate::health::Prober;
 use crate::kernel::{KernelView, Needs};
+use crate::name_status::NameStatus;
 use crate::pods::Pods;
+use crate::proxies::Proxies;
 use crate::reply::failure;
 use crate::routing::Routing;
 use crate::state::{NodeState, time_of, time_of_millis};
@@ -37,6 +39,8 @@ pub struct View<'a> {
     pub(crate) kernel: &'a KernelView,
     pub(crate) routing: &'a Routing,
     pub(crate) pods: &'a Pods,
+    pub(crate) proxies: &'a Proxies,
+    pub(crate) names: &'a NameStatus,
     pub(crate) cluster: &'a ClusterSync,
     pub(crate) prober: &'a Prober,
     pub(crate) tunnel: &'a Tunnel,

@@ -39,7 +39,7 @@ impl View<'_> {
             guards: self.kernel.guards(),
             policies: world.policy.enforced_count(),
             remote_endpoints: world.workloads.remote_endpoints(&world.networks, &world.ipam).count(),
-            name_servers: self.pods.name_servers(self.state),
+            name_servers: self.names.servers(self.state.world()),
             networks: query::report_networks(world),
             last_error: self.state.last_error().map(Into::into),
             since: humantime::format_rfc3339_seconds(self.state.started()).to_string(),

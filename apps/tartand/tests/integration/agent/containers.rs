@@ -265,14 +265,11 @@ fn a_person_is_told_what_is_wrong_with_runtimes() {
         network: Some("Docker's network tartan is another driver's".into()),
         stayed_down: vec!["db".into()],
     };
-    let reports = [
-        RuntimeReport::Docker(docker),
-        RuntimeReport::Podman(Some("it refuses".into())),
-        RuntimeReport::Names(Some("port 53 is taken".into())),
-    ];
+    let reports = [RuntimeReport::Docker(docker), RuntimeReport::Podman(Some("it refuses".into()))];
     for report in reports {
         agent.put(Event::Pod(PodRequest::Report(report)));
     }
+    agent.put(Event::Names(Some("port 53 is taken".into())));
     let new: Vec<String> = codes(&mut agent).difference(&before).cloned().collect();
     assert_eq!(
         new,

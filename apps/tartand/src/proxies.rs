@@ -14,21 +14,20 @@ use tartan_model::{AttachmentKey, Endpoint};
 
 use crate::authorizer::Authorizer;
 use crate::kernel::{KernelSync, NodeKernel};
-use crate::pods::Pods;
-use crate::pods::recreate::open_place;
+use crate::pods::open_place;
 use crate::state::{NodeState, leads_there};
 
 /// The socket's name. It is abstract, so that pods need no volume for it (unix(7)).
 const SOCKET: &str = "tartan-authz";
 /// How often it is looked whether namespaces are still there.
-const LOOK: Duration = Duration::from_secs(10);
+const NETNS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long until a socket that could not be had is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 /// After so long a proxy that takes requests has asked about one.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// The sockets, and who answers there.
-pub(super) struct Proxies {
+pub(crate) struct Proxies {
     authorizer: Arc<dyn Authorizer>,
     /// The pods that are answered, by since when.
     held: BTreeMap<AttachmentKey, Instant>,
@@ -41,12 +40,12 @@ pub(super) struct Proxies {
 type Wanted<'a> = BTreeMap<&'a AttachmentKey, &'a Endpoint>;
 
 impl Proxies {
-    pub(super) fn new(authorizer: Arc<dyn Authorizer>) -> Proxies {
+    pub(crate) fn new(authorizer: Arc<dyn Authorizer>) -> Proxies {
         Proxies { authorizer, held: BTreeMap::new(), missing: BTreeSet::new(), look_at: None }
     }
 
     /// When the event loop has to tick for sockets.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.look_at
     }
 
@@ -85,11 +84,9 @@ impl Proxies {
         };
         self.authorizer.open(&pod.key, listener)
     }
-}
 
-impl Pods {
     /// Opens the sockets of pods that have a proxy, and closes those of others.
-    pub(crate) fn serve_proxies(
+    pub(crate) fn serve(
         &mut self,
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
@@ -99,24 +96,23 @@ impl Pods {
         if !state.world().local.in_sync() {
             return;
         }
-        let proxies = &mut self.proxies;
-        let looks = proxies.look_at.take_if(|at| now >= *at).is_some();
+        let looks = self.look_at.take_if(|at| now >= *at).is_some();
         let pods: Wanted<'_> = query::proxied(state.world()).map(|pod| (&pod.key, pod)).collect();
-        let closed = proxies.close_others(&pods, looks);
-        let unserved = proxies.unserved(&pods, looks);
+        let closed = self.close_others(&pods, looks);
+        let unserved = self.unserved(&pods, looks);
         for key in closed {
             state.apply(Update::Authorizer(key, None));
         }
         for pod in unserved {
-            let is_held = match proxies.open(&pod, kernel) {
+            let is_held = match self.open(&pod, kernel) {
                 Ok(()) => {
-                    proxies.missing.remove(&pod.key);
-                    proxies.held.insert(pod.key.clone(), now);
+                    self.missing.remove(&pod.key);
+                    self.held.insert(pod.key.clone(), now);
                     Some(true)
                 }
                 Err(error) => {
                     let is_taken = error.kind() == io::ErrorKind::AddrInUse;
-                    if proxies.missing.insert(pod.key.clone()) && !is_taken {
+                    if self.missing.insert(pod.key.clone()) && !is_taken {
                         state.record_error(format!("cannot answer the proxy of pod {}: {error}", pod.pod));
                     }
                     is_taken.then_some(false)
@@ -124,36 +120,36 @@ impl Pods {
             };
             state.apply(Update::Authorizer(pod.key, is_held));
         }
-        let next = now + if proxies.missing.is_empty() { LOOK } else { RETRY };
-        let has_any = !(proxies.held.is_empty() && proxies.missing.is_empty());
-        proxies.look_at = has_any.then(|| proxies.look_at.map_or(next, |at| at.min(next)));
+        let next = now + if self.missing.is_empty() { NETNS_CHECK_INTERVAL } else { RETRY };
+        let has_any = !(self.held.is_empty() && self.missing.is_empty());
+        self.look_at = has_any.then(|| self.look_at.map_or(next, |at| at.min(next)));
     }
 
     /// Ends answers to proxies that depend on what has changed.
     pub(crate) fn forget_answers(&self, touched: &CacheInvalidation) {
         if !touched.is_empty() {
-            self.proxies.authorizer.forget(touched);
+            self.authorizer.forget(touched);
         }
     }
 
     /// How many pods have a proxy that is answered.
-    pub(crate) fn answered_proxies(&self) -> usize {
-        self.proxies.held.len()
+    pub(crate) fn answered(&self) -> usize {
+        self.held.len()
     }
 
     /// What proxies were told to refuse; times are counted from `start`.
     pub(crate) fn refused_calls(&self, start: Instant) -> Vec<RefusedCall> {
-        self.proxies.authorizer.refused(start)
+        self.authorizer.refused(start)
     }
 
     /// Whether it matters that proxies are silent: rules ask about requests.
-    pub(crate) fn has_silent_proxies(&self, state: &NodeState, now: Instant) -> bool {
-        !self.silent_proxies(now).is_empty() && query::asks_about_calls(state.world())
+    pub(crate) fn has_silent(&self, state: &NodeState, now: Instant) -> bool {
+        !self.silent(now).is_empty() && query::asks_about_calls(state.world())
     }
 
     /// The pods whose proxies should have asked about something by now, and have not.
-    pub(crate) fn silent_proxies(&self, now: Instant) -> Vec<AttachmentKey> {
-        let old = self.proxies.held.iter().filter(|(_, since)| now.duration_since(**since) >= SILENCE);
-        old.map(|(key, _)| key).filter(|key| !self.proxies.authorizer.has_asked(key)).cloned().collect()
+    pub(crate) fn silent(&self, now: Instant) -> Vec<AttachmentKey> {
+        let old = self.held.iter().filter(|(_, since)| now.duration_since(**since) >= SILENCE);
+        old.map(|(key, _)| key).filter(|key| !self.authorizer.has_asked(key)).cloned().collect()
     }
 }

@@ -10,21 +10,23 @@ use crate::World;
 use crate::policy::endpoints::EndpointId;
 use crate::policy::hosts::Host;
 
+/// Returns the network of the allocated block that contains an address.
 pub(crate) fn network_of(world: &World, address: IpAddr) -> Option<&Network> {
     world.networks.get(world.ipam.block_containing(address)?.0)
 }
 
-/// The network of an address of a pod. One that has moved may be in a block that nobody holds.
+/// Returns the network of a pod's address. Falls back to the pools, because a pod that has moved may have an address in
+/// a block without an owner.
 pub(crate) fn network_over(world: &World, address: IpAddr) -> Option<&Network> {
     network_of(world, address).or_else(|| world.networks.containing(address))
 }
 
-/// The node that a pod's address belongs to: the pod may be on another one than the owner of the block.
+/// Returns the node that hosts a pod's address. In a segment this may differ from the owner of the block.
 pub(crate) fn node_of(world: &World, address: IpAddr) -> Option<NodeId> {
-    node_of_station(world, address).or_else(|| world.ipam.block_containing(address).map(|(_, _, node)| *node))
+    node_in_segment(world, address).or_else(|| world.ipam.block_containing(address).map(|(_, _, node)| *node))
 }
 
-/// The node that has an address itself: on the underlay, its own of a block, or on another link that is known.
+/// Returns the node that itself has an address: on the underlay, in one of its blocks, or on another known link.
 pub(crate) fn node_at(world: &World, address: IpAddr) -> Option<NodeId> {
     let has_it = |node: &Node| node.all_addresses().any(|other| other == address);
     let outer = world.peers.iter().find(|node| has_it(node)).map(|node| node.id);
@@ -34,11 +36,11 @@ pub(crate) fn node_at(world: &World, address: IpAddr) -> Option<NodeId> {
             |block: &Cidr| [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].contains(&address);
         world.ipam.blocks().find(|(_, block, _)| is_own(block)).map(|(_, _, node)| *node)
     };
-    outer.or_else(own).or_else(inner).or_else(|| node_by_link(world, address))
+    outer.or_else(own).or_else(inner).or_else(|| node_with_unpublished_address(world, address))
 }
 
-/// The node that has an address which it does not publish, as it is on another link.
-fn node_by_link(world: &World, address: IpAddr) -> Option<NodeId> {
+/// Returns the node that has an address which is not in its published entry: on a router link or in a HostEndpoint.
+fn node_with_unpublished_address(world: &World, address: IpAddr) -> Option<NodeId> {
     if world.local.router_link_addresses().any(|own| own == address) {
         return Some(world.local.id());
     }
@@ -51,7 +53,7 @@ fn node_by_link(world: &World, address: IpAddr) -> Option<NodeId> {
         .map(|node| node.id)
 }
 
-/// All such addresses.
+/// Returns the node addresses that are known from this node's router links and from HostEndpoints.
 pub(crate) fn addresses_by_link(world: &World) -> BTreeMap<IpAddr, NodeId> {
     let own = world.local.router_link_addresses().map(|address| (address, world.local.id()));
     let known = world.policy.hosts().all();
@@ -68,13 +70,14 @@ pub(crate) fn addresses_by_link(world: &World) -> BTreeMap<IpAddr, NodeId> {
     known.values().flat_map(of_host).chain(own).collect()
 }
 
-/// The pods that have an address. On other nodes only the node where it is may say so.
+/// Returns the pods that have an address. A remote pod counts only if it is published by the node that hosts the
+/// address.
 pub(crate) fn pods_at(world: &World, address: IpAddr) -> Vec<EndpointId> {
     let own = world.workloads.interfaces();
     let own = own.filter(|pod| pod.addresses.contains(&address));
     let own = own.map(|pod| EndpointId::pod(world.local.id(), &pod.key));
-    let holder = node_of(world, address).filter(|node| *node != world.local.id());
-    let others = holder.into_iter().flat_map(|node| {
+    let host_node = node_of(world, address).filter(|node| *node != world.local.id());
+    let others = host_node.into_iter().flat_map(|node| {
         let pods =
             world.workloads.published_by(&node).filter(move |(_, pod)| pod.addresses.contains(&address));
         pods.map(move |(key, _)| EndpointId::pod(node, key))
@@ -82,7 +85,7 @@ pub(crate) fn pods_at(world: &World, address: IpAddr) -> Vec<EndpointId> {
     own.chain(others).collect()
 }
 
-/// Whether an address is on a link of this node. Public addresses are not: a router in front of the node has them.
+/// Returns true if an address is on a link of this node. Public addresses are not, because they belong to a NAT router.
 pub(crate) fn is_own_address(world: &World, address: IpAddr) -> bool {
     let blocks = world.ipam.owned_by(&world.local.id()).iter();
     let uplink = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
@@ -92,21 +95,21 @@ pub(crate) fn is_own_address(world: &World, address: IpAddr) -> bool {
     all.any(|own| own == address)
 }
 
-/// The address that a node calls a pod with: its own in the pod's network, whatever the path. None if the address is no
-/// pod's, or the node has no block there.
+/// Returns the source address that a node uses to connect to a pod: the node's own address in the pod's network, on any
+/// path. Returns `None` if `pod` is in no block, or if the node has no block in that network.
 pub(crate) fn pod_source(world: &World, node: &NodeName, pod: IpAddr) -> Option<IpAddr> {
     let network = network_of(world, pod)?;
     let id = world.peers.with_local(&world.local).find(|other| other.name == *node)?.id;
     world.ipam.source_of(&id, &network.name, Family::of(pod))
 }
 
-/// The node with the pod that has an address of the segment, whosever the block is.
-fn node_of_station(world: &World, address: IpAddr) -> Option<NodeId> {
+/// Returns the node whose pod has an address in the segment, regardless of who owns the block.
+fn node_in_segment(world: &World, address: IpAddr) -> Option<NodeId> {
     let network = world.networks.segment(&world.local)?;
     world.workloads.claims().owner_of(network, address).map(|(node, _)| node)
 }
 
-/// A node's own addresses in a block of its pods.
+/// Returns the two addresses of a block that belong to the node: its own address and the gateway.
 pub(crate) fn inner_addresses(block: &Cidr) -> [IpAddr; 2] {
     [tartan_ipam::own_address(block), tartan_ipam::gateway(block)]
 }

@@ -59,7 +59,9 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         // Other nodes, networks, and the objects that configure them.
         Update::Node(id, node) => cluster::set_node(world, id, node),
         Update::PathState(peer, path, state) => cluster::set_path_state(world, peer, path, state),
-        Update::Seal(peer, seal) => dirty(world.peers.set_seal(peer, seal).then_some(Scope::Peer(peer))),
+        Update::Seal(peer, state) => {
+            dirty(world.peers.set_encryption_state(peer, state).then_some(Scope::Peer(peer)))
+        }
         Update::Network(name, network) => {
             world.networks.set_written(name, network);
             cluster::recompose_networks(world)
@@ -168,7 +170,8 @@ fn invalidate_local_hosts(world: &mut World) {
     world.policy.invalidate_hosts(world.local.name().as_str());
 }
 
-/// While nothing enforces policies, the node's decision has a warning that counts them.
+/// Returns the effects of a changed policy. If no network enforces policies, the node's decision has a warning that
+/// counts them.
 fn policy_changed(world: &World) -> Effects {
     dirty((!world.policy.is_enforced(&world.networks)).then_some(Scope::Node))
 }

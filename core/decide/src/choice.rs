@@ -1,4 +1,5 @@
-//! Choices: what a scope comes to, before any dataplane is thought of.
+//! The result of deciding a scope. It describes the desired state in networking terms, which [`crate::lower()`] turns
+//! into kernel objects.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,248 +12,240 @@ use tartan_paths::{RejectedPath, SelectedPath};
 
 use crate::{Condition, EgressRules, Loan};
 
-/// What was decided for one scope.
+/// The desired state of one scope, and the changes to make in the cluster's store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// What the dataplane shall do; None if nothing.
+    /// The desired state of the dataplane, or `None` if the scope needs nothing there.
     pub choice: Option<Choice>,
     /// Blocks to claim in the store.
     pub claims: Vec<Claim>,
-    /// Addresses of other nodes' blocks to ask for: pods wait for them that have moved here.
+    /// Addresses to borrow from other nodes' blocks, for waiting pods that have moved to this node.
     pub loans: Vec<Loan>,
-    /// Own blocks that no pool covers any more and nobody uses, to be given back in the store.
+    /// Unused blocks of this node to release in the store, because no pool covers them or the node has enough room.
     pub returns: Vec<(NetworkName, Cidr)>,
-    /// What this node shall publish of itself in the store.
+    /// This node's desired entry in the store.
     pub publish: Option<Node>,
-    /// What the cluster should have of a pod's interface on this node.
+    /// The desired entry in the store for a pod interface on this node.
     pub record: Option<PublishedEndpoint>,
-    /// What cannot be done, and why.
+    /// Problems and warnings to report to the user.
     pub conditions: Vec<Condition>,
 }
 
-/// A block to claim.
+/// A block that this node should claim in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
-    /// The network.
     pub network: NetworkName,
-    /// The block.
     pub block: Cidr,
 }
 
-/// What the dataplane shall do for one scope.
+/// The desired state of the dataplane for one scope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Choice {
-    /// The node's own part.
     Node(NodeChoice),
-    /// A network's devices.
     Network(NetworkChoice),
-    /// The way to a peer.
     Peer(PeerChoice),
-    /// A pod's interface.
     Endpoint(EndpointChoice),
-    /// A pod's interface of which not enough is known yet to touch it: only what it may send is certain.
+    /// A pod interface that must not be reconfigured yet, because the agent is still starting. Only its anti-spoofing
+    /// rules and policy rows are certain.
     Guard(Endpoint, Vec<PolicyRow>),
-    /// A part of what policies come to.
+    /// The rows of one policy scope.
     Policy(Vec<PolicyRow>),
 }
 
-/// The node's own part.
+/// The desired node-wide settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeChoice {
-    /// Families that are forwarded.
+    /// The address families for which forwarding is enabled.
     pub forward: Vec<Family>,
-    /// The link that keeps taking its default route from router advertisements although it forwards.
+    /// The link that must keep accepting IPv6 router advertisements although forwarding is enabled.
     pub accept_ra: Option<IfName>,
-    /// The links by which packets for pods come in as they are.
+    /// The links on which unencapsulated IPv4 packets for pods arrive. Forwarding is enabled on each of them.
     pub forward_from: Vec<IfName>,
-    /// The link that takes packets in whose answers would go another way: a peer may change its path before this node does.
+    /// The link that needs loose reverse path filtering. A peer may switch paths before this node does, so replies can
+    /// leave through a different link.
     pub loose_rp_filter_on: Option<IfName>,
-    /// Whether the loopback interface has to have IPv6, as it may hold addresses of this node's own.
+    /// True if IPv6 must be enabled on the loopback interface, because the agent may add IPv6 addresses to it.
     pub enable_ipv6_on_lo: bool,
-    /// This node's addresses on the underlay.
+    /// This node's underlay addresses and those of its BGP routers. Pods may not reach tunnel or control ports on them.
     pub addresses: Vec<IpAddr>,
-    /// The UDP ports of its tunnels.
+    /// The UDP ports of this node's tunnels.
     pub tunnels: BTreeSet<u16>,
-    /// The MTU of the sleeve's device, if the agent carries packets itself.
+    /// The MTU of the sleeve's TUN device, or `None` if the agent does not run the sleeve.
     pub sleeve: Option<Mtu>,
-    /// Whether packets between nodes that are not encrypted are dropped.
+    /// True if unencrypted pod traffic between nodes is dropped.
     pub refuses_plain: bool,
-    /// The way out of its networks, and between them; None as long as it is not known.
+    /// The rules for masquerading and for isolating networks from each other, or `None` while they are not known yet.
     pub egress: Option<EgressRules>,
-    /// Whether policies are enforced on frames between its bridged pods.
-    pub judges_frames: bool,
-    /// Whether ports of it lead to pods.
+    /// True if policies are enforced on frames between bridged pods.
+    pub has_bridge_policy: bool,
+    /// True if any pod has a host port.
     pub has_host_ports: bool,
-    /// Whether it tells and learns routes by BGP.
+    /// True if this node exchanges routes through BGP.
     pub speaks_bgp: bool,
-    /// The addresses at which it answers questions for containers' names.
+    /// The addresses on which the DNS server for containers listens.
     pub name_servers: Vec<IpAddr>,
 }
 
-/// A network's devices on this node.
+/// The desired devices, addresses and routes of one network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkChoice {
-    /// The network.
     pub network: NetworkName,
-    /// VXLAN's identifier.
     pub vni: Vni,
-    /// VXLAN's UDP port.
     pub port: u16,
-    /// What puts frames into VXLAN.
+    /// The VXLAN implementation: the kernel's VXLAN device or Open vSwitch.
     pub driver: VxlanDriver,
-    /// The MTU of pods and devices.
+    /// The MTU of the pods and of the network's devices.
     pub mtu: Mtu,
     /// The MAC address of the VXLAN devices.
     pub mac: Mac,
-    /// This node's underlay addresses, one VXLAN device each; none where no path needs one.
-    pub locals: Vec<IpAddr>,
-    /// This node's blocks.
+    /// This node's underlay addresses, each of which gets a VXLAN device. Empty if the network does not use VXLAN.
+    pub underlay_addresses: Vec<IpAddr>,
+    /// This node's blocks in the network.
     pub blocks: Vec<Cidr>,
-    /// The bridge, where pods are attached to one, and where no other link can hold the node's own addresses.
+    /// The network's bridge. It exists if pods attach to it, or if no other link can hold the node's own addresses.
     pub bridge: Option<Bridge>,
-    /// The link with the node's own addresses: a tunnel's device, else the bridge, else the loopback interface.
-    pub holder: Option<IfName>,
-    /// Whether packets may come in by a tunnel whose answers go another way.
-    pub loose: bool,
-    /// Whether ports of 127.0.0.1 lead to pods on the bridge.
+    /// The link that holds the node's own address in each block: the VXLAN device, else the bridge, else the loopback
+    /// interface.
+    pub address_link: Option<IfName>,
+    /// True if a packet may arrive through a tunnel while its reply takes another path.
+    pub loose_rp_filter: bool,
+    /// True if a host port on 127.0.0.1 is forwarded to a pod on the bridge.
     pub has_loopback_ports: bool,
-    /// Whether all nodes are known, so that tunnel packets of others can be refused.
-    pub closed: bool,
-    /// The ranges that packets must not be sent to unencrypted: what has no route to a peer is dropped.
-    pub withheld: Vec<Cidr>,
-    /// What makes it one Ethernet segment over all nodes, if it is one.
+    /// True once all nodes are known, so that VXLAN packets from any other source can be dropped.
+    pub restricts_vxlan_sources: bool,
+    /// Ranges that get a blackhole route because encryption is required. Packets without a route to a peer are then
+    /// dropped instead of leaving unencrypted.
+    pub blackholed: Vec<Cidr>,
+    /// Set if the network is one Ethernet segment across all nodes.
     pub segment: Option<SegmentChoice>,
 }
 
-/// A network's part in the segment over all nodes.
+/// The additional settings of a network that is one Ethernet segment across all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentChoice {
-    /// The ranges of its pods, on whatever node.
+    /// The network's pools. A pod on any node may have any address in them.
     pub pools: Vec<Cidr>,
-    /// Whether the agent carries frames itself where VXLAN does not.
+    /// True if the sleeve carries frames to the peers that VXLAN does not reach.
     pub has_sleeve: bool,
-    /// Whether broadcast and multicast enter the tunnels unchecked, because every other node evaluates them for its own pods.
+    /// True if broadcast and multicast frames enter the tunnels unchecked, because every other node evaluates them for
+    /// its own pods.
     pub peers_evaluate_strays: bool,
 }
 
 /// A network's bridge on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bridge {
-    /// Its name.
     pub name: IfName,
-    /// Its MAC address.
     pub mac: Mac,
-    /// Whether pods are attached to it.
+    /// True if pods attach to the bridge. Otherwise it only holds the node's own addresses.
     pub pods: bool,
 }
 
-/// The way to a peer, in each network.
+/// The desired routes to one peer, in all networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerChoice {
-    /// The peer.
     pub id: NodeId,
-    /// Its addresses on the underlay.
+    /// The peer's underlay addresses.
     pub addresses: Vec<IpAddr>,
-    /// Where it is reached.
+    /// One entry for each network and selected path.
     pub routes: Vec<PeerRoutes>,
-    /// Its blocks, if packets must not be sent there unencrypted: without a way they are dropped.
-    pub withheld: Vec<Cidr>,
+    /// The peer's blocks, if encryption is required. They get blackhole routes, so that packets are dropped while there
+    /// is no path.
+    pub blackholed: Vec<Cidr>,
 }
 
-/// The way to a peer in one network, for blocks of one family or both.
+/// The routes to those blocks of a peer that are in one network and use the same path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerRoutes {
-    /// The VXLAN identifier.
     pub vni: Vni,
-    /// What puts frames into VXLAN.
+    /// The VXLAN implementation: the kernel's VXLAN device or Open vSwitch.
     pub driver: VxlanDriver,
-    /// The path and both its ends.
+    /// The path in use, with the underlay addresses of both ends.
     pub selected: SelectedPath,
-    /// The interface to the other nodes.
     pub uplink: IfName,
-    /// The largest packet, where the link that it leaves by takes larger ones.
+    /// The MTU to set on the routes, if it is lower than the MTU of the outgoing link.
     pub mtu: Option<Mtu>,
-    /// The kernel's other paths, which lose packets now: they stay ready, and are tried.
+    /// Other kernel paths (direct or VXLAN) that currently lose packets. They stay configured, so that probes can test
+    /// them.
     pub retried: Vec<RetriedPath>,
-    /// The peer's blocks, each with this node's source address for its own traffic.
+    /// The peer's blocks, each with the source address for traffic that this node itself sends there.
     pub blocks: Vec<(Cidr, Option<IpAddr>)>,
-    /// Why not a better path.
+    /// The more preferred paths, each with the reason why it is not used.
     pub rejected: Vec<RejectedPath>,
-    /// The nodes tell each other the routes of path `direct` by BGP.
-    pub is_told_by_bgp: bool,
-    /// Who is reached there by its MAC address, if the network is one segment over all nodes.
+    /// True if the routes of the path `direct` are exchanged through BGP.
+    pub uses_bgp: bool,
+    /// The MAC and IP addresses behind the peer, if the network is one Ethernet segment across all nodes.
     pub stations: Option<PeerStations>,
 }
 
-/// What is behind a peer in the segment over all nodes.
+impl PeerRoutes {
+    /// Returns true if the routes of a path are learned through BGP instead of being derived from the store.
+    pub fn is_learned(&self, path: &SelectedPath) -> bool {
+        self.uses_bgp && path.path == Path::Direct
+    }
+}
+
+/// The MAC and IP addresses that are reached through one peer in the cluster-wide Ethernet segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerStations {
     /// The segment's bridge on this node.
     pub bridge: IfName,
     /// The MAC addresses of the peer and of its pods.
     pub macs: BTreeSet<Mac>,
-    /// Their IP addresses, each with the MAC address that has it.
+    /// The IP addresses of the peer and of its pods, each with its MAC address.
     pub addresses: Vec<(IpAddr, Mac)>,
 }
 
-/// A path that loses packets, and is used again once it does not.
+/// A path that currently loses packets. It is probed, and used again once it recovers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetriedPath {
-    /// The path and both its ends.
     pub path: SelectedPath,
-    /// The largest packet, where the link that it leaves by takes larger ones.
+    /// The MTU to set on the routes, if it is lower than the MTU of the outgoing link.
     pub mtu: Option<Mtu>,
 }
 
-impl PeerRoutes {
-    /// Whether the routes of a path come by BGP, and not from here.
-    pub fn is_learned(&self, path: &SelectedPath) -> bool {
-        self.is_told_by_bgp && path.path == Path::Direct
-    }
-}
-
-/// A pod's interface.
+/// The desired state of a pod's interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointChoice {
-    /// The choices made when it was added.
+    /// The addresses and other settings that were chosen when the interface was added.
     pub endpoint: Endpoint,
-    /// Its MTU.
     pub mtu: Mtu,
-    /// Whether its packets to other nodes may take the sleeve.
+    /// True if the pod's packets to other nodes may pass through the sleeve.
     pub may_take_sleeve: bool,
-    /// Whether it shall carry traffic.
+    /// True if the interface should carry traffic.
     pub open: bool,
-    /// Whether it only lacks the labels by which policies select its pod: its link is up, so that the pod finds it as it should
-    /// be, and nothing passes.
+    /// True if the interface only waits for the labels by which policies select its pod. The link is up, so that the
+    /// container sees a normal interface, but all traffic is dropped.
     pub awaits_labels: bool,
-    /// The bridge that it is a port of; None where it is routed.
+    /// The bridge to attach the interface to, or `None` for a routed pod.
     pub bridge: Option<IfName>,
-    /// Whether its network is one Ethernet segment over all nodes.
+    /// True if the pod's network is one Ethernet segment across all nodes.
     pub in_segment: bool,
-    /// The network of each of its addresses, in the same order.
+    /// The subnet and gateway for each of the endpoint's addresses, in the same order.
     pub networks: Vec<PodNetwork>,
-    /// The MAC address of its gateway: that of the bridge, or of the host's end.
+    /// The MAC address of the pod's gateway, which is the bridge or the host end of the veth pair.
     pub gateway_mac: Mac,
-    /// This node's source addresses for its own traffic to the pod, by family as far as there is one.
+    /// The source addresses for traffic that this node itself sends to the pod, at most one for each family.
     pub sources: Vec<IpAddr>,
-    /// Whether policies evaluate the stray frames at its port of a bridge.
+    /// True if policies evaluate stray frames at the pod's bridge port. These are frames that are not sent to one of
+    /// the pod's assigned addresses, such as broadcast and multicast.
     pub is_receiver: bool,
-    /// How policies judge it.
-    pub judged: Vec<PolicyRow>,
+    /// The rows that enforce policies on this interface.
+    pub policy_rows: Vec<PolicyRow>,
 }
 
 impl EndpointChoice {
-    /// Whether its link shall be up.
+    /// Returns true if the link should be up.
     pub fn is_up(&self) -> bool {
         self.open || self.awaits_labels
     }
 }
 
-/// What a pod's interface has beside an address.
+/// The subnet and gateway that belong to one address of a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodNetwork {
-    /// What it reaches without a gateway.
+    /// The range that the pod reaches without a gateway.
     pub range: Cidr,
-    /// The next hop to everything else.
+    /// The next hop to all other destinations.
     pub gateway: IpAddr,
 }

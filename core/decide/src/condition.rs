@@ -1,4 +1,4 @@
-//! What cannot be done, or hardly as it was meant, for a person.
+//! Conditions: the problems and warnings that a decision reports to the user.
 
 use std::net::IpAddr;
 
@@ -9,312 +9,199 @@ use thiserror::Error;
 
 use crate::{Conflict, NoFreeBlock, SessionGap};
 
-/// Something that cannot be done, for a person.
+/// A problem that prevents part of the desired state, or a configuration that is probably a mistake.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Condition {
-    /// A network is not served.
+    /// This node does not serve a network, because of a conflict.
     #[error("network {network} is not served: {conflict}")]
-    Unserved {
-        /// The network.
-        network: NetworkName,
-        /// Why.
-        conflict: Conflict,
-    },
-    /// No interface to the other nodes.
+    Unserved { network: NetworkName, conflict: Conflict },
     #[error("no uplink: {0}")]
     NoUplink(#[source] NoUplink),
-    /// No block of a pool's family is held yet.
+    /// This node does not own a block of this address family yet.
     #[error("network {network}: no {family} block held yet")]
-    NoBlock {
-        /// The network.
-        network: NetworkName,
-        /// The family.
-        family: Family,
-    },
-    /// No pool has a block for this node.
+    NoBlock { network: NetworkName, family: Family },
+    /// This node needs another block and cannot get one.
     #[error("network {network}: its {family} pools have no free block for this node: {reason}")]
-    PoolExhausted {
-        /// The network.
-        network: NetworkName,
-        /// The family.
-        family: Family,
-        /// Why.
-        reason: NoFreeBlock,
-    },
-    /// A block that is reserved for this node is another one's.
+    PoolExhausted { network: NetworkName, family: Family, reason: NoFreeBlock },
+    /// Another node owns a block that is reserved for this node.
     #[error(
-        "network {network}: block {block} is reserved for this node and held by {holder}, as long as pods there have addresses from it; delete those pods, or give the node back: tartan node leave"
+        "network {network}: block {block} is reserved for this node and held by {owner}, as long as pods there have addresses from it; delete those pods, or give the node back: tartan node leave"
     )]
     ReservedElsewhere {
-        /// The network.
         network: NetworkName,
-        /// The block.
         block: Cidr,
-        /// The name of the node that has it, or its id.
-        holder: String,
+        /// The name or ID of the node that owns the block.
+        owner: String,
     },
-    /// More ranges that no pool covers any more than are looked after.
+    /// Too many ranges of removed pools are still in use to create masquerading and isolation rules for all of them.
     #[error(
         "network {network}: {ranges} ranges of removed pools are still in use beyond the supported limit; they are neither isolated nor masqueraded; delete these pods, or restore the pool"
     )]
     TooManyRanges {
-        /// The network.
         network: NetworkName,
-        /// How many ranges are left out.
+        /// The number of ranges without rules.
         ranges: usize,
     },
-    /// An underlay that IPv6 pods hardly fit through.
+    /// After encapsulation, the underlay's MTU leaves less than the minimum MTU of IPv6.
     #[error(
         "network {network}: the underlay's MTU of {mtu} leaves less than the 1280 bytes that IPv6 needs (RFC 8200); pods have 1280 and the tunnel fragments, so raise the underlay's MTU"
     )]
-    SmallUnderlay {
-        /// The network.
-        network: NetworkName,
-        /// The underlay's MTU.
-        mtu: Mtu,
-    },
-    /// Pods of both kinds on one node.
+    SmallUnderlay { network: NetworkName, mtu: Mtu },
+    /// A network has both bridged and routed pods on this node.
     #[error(
         "network {network}: pods on the bridge and routed pods of this node do not reach each other; delete and add those that were there before the attachment was changed"
     )]
-    MixedAttachments {
-        /// The network.
-        network: NetworkName,
-    },
-    /// Pods that were added before the attachment was changed, and none since.
+    MixedAttachments { network: NetworkName },
+    /// The network's attachment mode has changed, and all its pods on this node still use the previous mode.
     #[error(
         "network {network}: its attachment was changed, so new pods of this node will not reach those that are there; recreate these pods, or change it back"
     )]
-    OldAttachment {
-        /// The network.
-        network: NetworkName,
-    },
-    /// Pods have addresses of a pool that the network had.
+    OldAttachment { network: NetworkName },
+    /// Pods have addresses from a pool that was removed from the network.
     #[error(
         "network {network}: pods of this node have addresses outside of its pools, such as {address}, and other nodes may not reach them; recreate these pods, or restore the pool"
     )]
     OutsidePools {
-        /// The network.
         network: NetworkName,
-        /// One of the addresses.
+        /// One of the affected addresses.
         address: IpAddr,
     },
-    /// No way to a peer.
+    /// A peer cannot be reached. There is one such condition for each rejected path.
     #[error("no path to {node}: {path}: {reason}")]
-    NoPath {
-        /// The peer.
-        node: NodeName,
-        /// Which path was thought of.
-        path: Path,
-        /// Why.
-        reason: Reason,
-    },
-    /// The block of a pod's address is another node's.
+    NoPath { node: NodeName, path: Path, reason: Reason },
+    /// Another node now owns the block that contains a local pod's address.
     #[error(
         "pod {pod} has an address of block {block}, which node {owner} now owns: other nodes do not reach it, and another pod may get its address; recreate the pod"
     )]
-    BlockTakenOver {
-        /// The pod.
-        pod: PodName,
-        /// The block.
-        block: Cidr,
-        /// Its owner.
-        owner: NodeId,
-    },
-    /// Pods on two nodes have one address, as a node gave it out that did not know of the other.
-    #[error("{address} is used by {pod} on {node} and {other} on {holder}; delete one of the pods")]
+    BlockTakenOver { pod: PodName, block: Cidr, owner: NodeId },
+    /// Pods on two nodes have the same address, because one node assigned it without knowing about the other pod.
+    #[error("{address} is used by {pod} on {node} and {other} on {other_node}; delete one of the pods")]
     AddressInUseTwice {
-        /// The address.
         address: IpAddr,
         /// The pod on this node.
         pod: PodName,
-        /// This node.
+        /// The name of this node.
         node: NodeName,
-        /// The other pod.
+        /// The pod on the other node.
         other: PodName,
-        /// The name of its node, or its id.
-        holder: String,
+        /// The name or ID of the other node.
+        other_node: String,
     },
-    /// The policies about a pod stand for too much.
+    /// The policies that select a pod exceed the compiler's size limit.
     #[error(
         "pod {pod} reaches nobody in a direction: its policies ({policies}) allow more than 200,000 combinations of peer and port range; merge port ranges, or split the policy"
     )]
-    TooMuchPolicy {
-        /// The pod.
-        pod: PodName,
-        /// Its policies.
-        policies: String,
-    },
-    /// The policies about a host endpoint of this node stand for too much.
+    TooMuchPolicy { pod: PodName, policies: String },
+    /// The policies that select a host endpoint of this node exceed the compiler's size limit.
     #[error(
         "HostEndpoint {endpoint} lets nothing pass in a direction: its policies ({policies}) allow more than 200,000 combinations of peer and port range; merge port ranges, or split the policy"
     )]
-    TooMuchHostPolicy {
-        /// The host endpoint.
-        endpoint: Name,
-        /// Its policies.
-        policies: String,
-    },
-    /// Policies name a tier that is not there.
+    TooMuchHostPolicy { endpoint: Name, policies: String },
+    /// Policies refer to a tier that does not exist.
     #[error("tier {tier} does not exist, so {policies} {} judged last; apply the Tier, or correct `spec.tier`", if policies.count() == 1 { "is" } else { "are" })]
-    NoTier {
-        /// The tier.
-        tier: String,
-        /// The policies.
-        policies: Names,
-    },
-    /// Rules ask about requests, and no network has a service mesh.
+    NoTier { tier: String, policies: Names },
+    /// A policy has rules that match HTTP requests, but no network enables the service mesh.
     #[error("{rules} {} nothing; set serviceMesh: true in the ClusterNetwork", if *rules == 1 { format!("rule of {policy} asks about requests and matches") } else { format!("rules of {policy} ask about requests and match") })]
     IdleCallRules {
-        /// The policy.
         policy: PolicyId,
-        /// How many of its rules.
+        /// The number of affected rules.
         rules: usize,
     },
-    /// Rules ask about requests to pods of this node that have no proxy.
+    /// A policy has rules that match HTTP requests, but some local pods that it selects have no proxy to enforce them.
     #[error("{rules} {} nothing in to {pods}, as no proxy is there; inject one, or label the pod tartan.dev/proxy: envoy if its Envoy asks @tartan-authz", if *rules == 1 { format!("rule of {policy} asks about requests and lets") } else { format!("rules of {policy} ask about requests and let") })]
     UnaskedCallRules {
-        /// The policy.
         policy: PolicyId,
-        /// How many of its rules.
+        /// The number of affected rules.
         rules: usize,
-        /// The pods.
         pods: Names,
     },
-    /// Another process has the socket in pods of this node by which their proxies ask.
+    /// In these local pods, another process has bound the socket to which the proxy sends authorization requests.
     #[error(
         "pod {pods}: another process has the socket @tartan-authz, so rules about requests let nothing in; end it"
     )]
-    TakenSocket {
-        /// The pods.
-        pods: Names,
-    },
-    /// Rules say something that this release does not know.
+    TakenSocket { pods: Names },
+    /// A policy has rules that this release does not understand, so they fail closed.
     #[error("{policy}: {rules} {} not understood, and taken as strictly as can be; correct the policy, or upgrade", if *rules == 1 { "rule is" } else { "rules are" })]
     ClosedRules {
-        /// The policy.
         policy: PolicyId,
-        /// How many of its rules.
+        /// The number of affected rules.
         rules: usize,
     },
-    /// A host endpoint of this node names a profile that is not there.
+    /// A host endpoint of this node refers to a profile that does not exist.
     #[error(
         "HostEndpoint {endpoint}: there is no Profile {profile}, so what no policy allows is denied; apply it, or take its name out of the HostEndpoint"
     )]
-    NoProfile {
-        /// The host endpoint.
-        endpoint: String,
-        /// The profile.
-        profile: Name,
-    },
-    /// It is not known which link a host endpoint of this node stands for.
+    NoProfile { endpoint: String, profile: Name },
+    /// The agent cannot determine which link a host endpoint of this node refers to.
     #[error("HostEndpoint {endpoint}: no link of this node has its expectedIPs; write interfaceName")]
-    NoHostLink {
-        /// The host endpoint.
-        endpoint: Name,
-    },
-    /// Nodes run a release that does not know kinds of policies which are there.
+    NoHostLink { endpoint: Name },
+    /// Some nodes run an older release that does not support policy kinds which are in use.
     #[error("{nodes}: their release does not know {kinds} and does not enforce them; upgrade it")]
-    LackingKinds {
-        /// The nodes.
-        nodes: Names,
-        /// The kinds.
-        kinds: Names,
-    },
-    /// Nodes run a release that does not know of service meshes.
+    LackingKinds { nodes: Names, kinds: Names },
+    /// Some nodes run an older release without service mesh support.
     #[error(
         "{nodes}: their release does not know `serviceMesh`: it enforces no AuthorizationPolicy, and lets nothing pass that only rules about requests allow; upgrade it"
     )]
-    LackingServiceMesh {
-        /// The nodes.
-        nodes: Names,
-    },
-    /// Other nodes do not apply policies to broadcast and link-local addresses, and accept plain packets of pods.
+    LackingServiceMesh { nodes: Names },
+    /// Some nodes run an older release that does not apply policies to broadcast, multicast and link-local addresses,
+    /// and that accepts unencrypted pod traffic although encryption is required.
     #[error(
         "{nodes}: their release does not apply policies to broadcast, multicast and link-local addresses, nor does it drop forged plain packets where encryption is required; upgrade it"
     )]
-    LackingProtections {
-        /// The nodes.
-        nodes: Names,
-    },
-    /// There are policies, and no network that they are about.
+    LackingProtections { nodes: Names },
+    /// Policies exist, but no network enables policy enforcement.
     #[error("{count} {} enforced: no network here has `policy: true`; apply one that has", if *count == 1 { "policy is not" } else { "policies are not" })]
-    IdlePolicies {
-        /// How many.
-        count: usize,
-    },
-    /// There are objects about networks whose routes are told by BGP, and no such network.
+    IdlePolicies { count: usize },
+    /// Calico objects that apply only to BGP networks exist, but no network uses BGP.
     #[error("{count} {} no effect: no network here has `fabric: bgp`; apply one that has", if *count == 1 { "object of Calico has" } else { "objects of Calico have" })]
-    IdleBgp {
-        /// How many.
-        count: usize,
-    },
-    /// A BGPPeer names a filter that is not there.
+    IdleBgp { count: usize },
+    /// A BGPPeer refers to a BGPFilter that does not exist.
     #[error(
         "BGPPeer {peer}: no route passes, as there is no BGPFilter {filter}; apply it, or take its name out of the BGPPeer"
     )]
-    NoFilter {
-        /// The BGPPeer.
-        peer: Name,
-        /// The filter.
-        filter: Name,
-    },
-    /// No object sets up a BGP session with nodes whose pods this one should reach.
+    NoFilter { peer: Name, filter: Name },
+    /// This node needs routes to the pods of these nodes, but no BGP session with them is configured.
     #[error("no BGP session with {nodes}: {reason}")]
-    NoSession {
-        /// The nodes.
-        nodes: Names,
-        /// Why.
-        reason: SessionGap,
-    },
-    /// BGPPeers are about no node.
+    NoSession { nodes: Names, reason: SessionGap },
+    /// These BGPPeers select no node.
     #[error(
         "BGPPeer {peers}: without effect, as no node fits `{key}`; see names and labels: tartan nodes -o json"
     )]
     IdlePeers {
-        /// The BGPPeers.
         peers: Names,
-        /// The key that fits no node.
+        /// The BGPPeer field that matches no node.
         key: &'static str,
     },
-    /// A BGPPeer filters the routes of a router by one of its addresses only.
+    /// A router has two addresses, and a BGPPeer filters the session with only one of them.
     #[error(
         "a BGPPeer filters the routes of {filtered}, but {open} is the same router, and routes of both families pass there without a filter; apply a BGPPeer with the same filters for {open}"
     )]
     FilterBypassed {
-        /// The address that the BGPPeer names.
+        /// The address in the BGPPeer.
         filtered: IpAddr,
-        /// The other one.
+        /// The router's other address, whose session has no filter.
         open: IpAddr,
     },
-    /// Two IPPools share addresses.
+    /// Two IPPools overlap.
     #[error("IPPool {pool} is not used, as it overlaps IPPool {other}; delete one of them")]
     PoolOverlap {
-        /// The one that is not used.
+        /// The IPPool that is ignored.
         pool: Name,
-        /// The other.
+        /// The IPPool that is used.
         other: Name,
     },
-    /// The IPPools are for the pods of some namespaces only.
+    /// The IPPools select only some namespaces, so pods in other namespaces get no address.
     #[error(
         "network {network}: its IPPools are only for some namespaces, and its own `pools` have no effect beside them, so new pods of other namespaces get no address; apply an IPPool without namespaceSelector"
     )]
-    PoolsForSome {
-        /// The network.
-        network: NetworkName,
-    },
-    /// A pod's network is gone or not served.
+    PoolsForSome { network: NetworkName },
+    /// A pod's interface is down, because its network was deleted or has a conflict.
     #[error("pod {pod} is shut: its network {network} is gone or not served")]
-    NetworkGone {
-        /// The pod.
-        pod: PodName,
-        /// The network.
-        network: NetworkName,
-    },
+    NetworkGone { pod: PodName, network: NetworkName },
 }
 
 impl Condition {
-    /// A stable word for programs.
+    /// Returns the stable, machine-readable code of the condition.
     pub fn code(&self) -> &'static str {
         match self {
             Condition::Unserved { .. } => "NetworkNotServed",
@@ -352,7 +239,7 @@ impl Condition {
         }
     }
 
-    /// How many things it is about.
+    /// Returns the number of affected items, such as policies, rules or nodes.
     pub fn count(&self) -> usize {
         match self {
             Condition::IdlePolicies { count } | Condition::IdleBgp { count } => *count,
@@ -370,7 +257,8 @@ impl Condition {
         }
     }
 
-    /// Whether it says that this node has not done all that it was told. Others only want a person's look.
+    /// Returns true if the condition means that this node has not fully applied its configuration. All other conditions
+    /// are only warnings.
     pub fn is_unfinished(&self) -> bool {
         !matches!(
             self,
@@ -400,9 +288,9 @@ impl Condition {
                 | Condition::FilterBypassed { .. }
                 | Condition::PoolOverlap { .. }
                 | Condition::PoolsForSome { .. }
-                // The objects themselves leave this node out.
+                // In these cases the configuration itself denies this node a block.
                 | Condition::PoolExhausted {
-                    reason: NoFreeBlock::Closed | NoFreeBlock::Most(_) | NoFreeBlock::NotAllocated,
+                    reason: NoFreeBlock::NoEligiblePool | NoFreeBlock::MaxBlocks(_) | NoFreeBlock::AutoAllocationDisabled,
                     ..
                 }
         )

@@ -1,4 +1,5 @@
-//! Deciding: from what is known to what shall be, for one scope at a time. Total and pure.
+//! Computes the desired state of one scope from the World. These functions have no side effects and never fail:
+//! problems are returned as [`Condition`]s.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::bgp::gaps;
 use crate::ipam::{blocks, request};
 use crate::lower::endpoint::{has_loopback_ports, host_mac};
 use crate::networks::{egress, pools};
-use crate::paths::{Traffic, pool_over};
+use crate::paths::{Traffic, pool_containing};
 use crate::policy::{table, warnings};
 use crate::workloads::names::other_names;
 use crate::{
@@ -23,7 +24,7 @@ use crate::{
     NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, bgp, containers, paths, segment,
 };
 
-/// What shall be for this scope. A scope that there is nothing known of comes to nothing.
+/// Returns the desired state of a scope. The decision for an unknown scope is empty.
 pub fn decide(world: &World, scope: &Scope) -> Decision {
     match scope {
         Scope::Node => decide_node(world),
@@ -52,8 +53,7 @@ fn decide_node(world: &World) -> Decision {
     };
     let is_served = |family: &Family| served.iter().any(|network| world.ipam.carries(network, *family));
     let forward: Vec<Family> = Family::ALL.into_iter().filter(is_served).collect();
-    // Forwarding turns a host into a router, which takes no route from advertisements unless told to
-    // (ip-sysctl: accept_ra).
+    // With forwarding enabled, the kernel ignores router advertisements unless `accept_ra` is 2 (ip-sysctl: accept_ra).
     let accepts = world.local.uplink().filter(|uplink| uplink.accepts_routers);
     let accept_ra = accepts.filter(|_| forward.contains(&Family::Ipv6)).map(|uplink| uplink.name.clone());
     let is_direct = |network: &&&Network| network.paths.contains(&Path::Direct);
@@ -61,8 +61,8 @@ fn decide_node(world: &World) -> Decision {
     let tunnelled = served.iter().filter(|network| network.paths.contains(&Path::Vxlan));
     let bare = |it: &&Network| !it.paths.contains(&Path::Vxlan) && it.attachment == Attachment::Routed;
     let on_loopback = served.iter().any(|it| bare(it) && world.ipam.carries(it, Family::Ipv6));
-    // Answers to pods come in by the uplink and the links of routers, and IPv4 asks each link whether to forward them, whatever
-    // `ip_forward` says (net/ipv4/route.c, `ip_route_input_slow`).
+    // Replies to pods arrive on the uplink and on the links to routers. IPv4 checks the forwarding setting of the
+    // incoming link, regardless of `ip_forward` (net/ipv4/route.c, `ip_route_input_slow`).
     let links = world.local.uplink().into_iter().map(|uplink| &uplink.name);
     let links = links.chain(world.local.router_links().iter().map(|link| &link.name));
     let forward_from = links.filter(|_| forward.contains(&Family::Ipv4)).cloned().collect();
@@ -79,7 +79,7 @@ fn decide_node(world: &World) -> Decision {
             .uplink()
             .filter(|uplink| direct && uplink.is_strict)
             .map(|u| u.name.clone()),
-        // Masqueraded, a pod would speak BGP to a router with this node's address.
+        // Routers are included because a masqueraded pod could otherwise open a BGP session with this node's address.
         addresses: own
             .iter()
             .flat_map(Node::all_addresses)
@@ -94,7 +94,7 @@ fn decide_node(world: &World) -> Decision {
         sleeve: paths::sleeve_mtu(world),
         refuses_plain: world.networks.encryption() == Encryption::Required,
         egress: egress::egress_rules(world),
-        judges_frames: served.iter().any(|it| it.policy && it.attachment == Attachment::Bridge),
+        has_bridge_policy: served.iter().any(|it| it.policy && it.attachment == Attachment::Bridge),
         has_host_ports: world.workloads.endpoints().any(|attached| !attached.endpoint.host_ports.is_empty()),
         speaks_bgp: bgp::bgp_speaker(world).is_some(),
         name_servers,
@@ -102,7 +102,7 @@ fn decide_node(world: &World) -> Decision {
     let no_uplink = world.local.no_uplink().into_iter().cloned().map(Condition::NoUplink);
     Decision {
         choice: Some(Choice::Node(choice)),
-        // Others could do nothing with a node that has no address yet.
+        // Other nodes cannot reach a node without an uplink address, so it is not published yet.
         publish: own.filter(|_| world.local.uplink().is_some()),
         conditions: no_uplink
             .chain(egress::too_many_ranges(world))
@@ -121,8 +121,8 @@ fn decide_network(world: &World, name: &NetworkName) -> Decision {
     };
     let Some(own) = world.local.node() else { return Decision::default() };
     if let Some(conflict) = world.networks.conflict(network, &world.local) {
-        let note = Condition::Unserved { network: name.clone(), conflict };
-        return Decision { conditions: vec![note], ..Decision::default() };
+        let condition = Condition::Unserved { network: name.clone(), conflict };
+        return Decision { conditions: vec![condition], ..Decision::default() };
     }
     let mut decision = Decision {
         choice: Some(Choice::Network(network_choice(world, network, &own))),
@@ -136,15 +136,15 @@ fn decide_network(world: &World, name: &NetworkName) -> Decision {
     }
     decision.conditions.extend(blocks::reserved_elsewhere(world, network));
     decision.conditions.extend(outdated_pods(world, network));
-    let least = paths::fitting_mtu(world, &own, network, None);
-    if world.ipam.carries(network, Family::Ipv6) && least < Mtu::IPV6_MIN {
+    let fitting = paths::fitting_mtu(world, &own, network, None);
+    if world.ipam.carries(network, Family::Ipv6) && fitting < Mtu::IPV6_MIN {
         decision.conditions.push(Condition::SmallUnderlay { network: name.clone(), mtu: own.mtu });
     }
     decision
 }
 
-/// What has become of this node's pods since the network was changed. A pod on the bridge looks for the block's other
-/// addresses there, where a routed pod is not.
+/// Returns conditions for local pods that no longer match the network's attachment mode or pools. Bridged and routed
+/// pods cannot reach each other, because a bridged pod expects every address of its block to be on the bridge.
 fn outdated_pods(world: &World, network: &Network) -> impl Iterator<Item = Condition> + use<> {
     let endpoints = world.workloads.interfaces();
     let mine = endpoints.filter(|endpoint| endpoint.network == network.name);
@@ -157,7 +157,7 @@ fn outdated_pods(world: &World, network: &Network) -> impl Iterator<Item = Condi
         (false, false) => Some(Condition::MixedAttachments { network: name() }),
     };
     let mut addresses = old.iter().chain(&new).flat_map(|endpoint| &endpoint.addresses);
-    let outside = addresses.find(|address| pool_over(network, **address).is_none());
+    let outside = addresses.find(|address| pool_containing(network, **address).is_none());
     let outside = outside.map(|address| Condition::OutsidePools { network: name(), address: *address });
     attachment.into_iter().chain(outside)
 }
@@ -168,16 +168,16 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
             attached.endpoint.network == network.name && attached.endpoint.attachment == Attachment::Bridge
         });
     let tunnelled = network.paths.contains(&Path::Vxlan);
-    // Once a bridge is there, every packet that the namespace forwards pays for it (net/bridge/br_netfilter_hooks.c,
-    // `ip_sabotage_in`).
+    // Avoid a bridge if possible: once one exists, netfilter hooks slow down every packet that the namespace forwards
+    // (net/bridge/br_netfilter_hooks.c, `ip_sabotage_in`).
     let needed = bridged || !tunnelled && !world.local.marks_addresses();
     let bridge = if needed { bridge_of(world, &network.name, bridged) } else { None };
-    let locals: Vec<IpAddr> =
+    let underlay_addresses: Vec<IpAddr> =
         own.addresses.iter().map(|address| address.address()).filter(|_| tunnelled).collect();
-    // In a segment the tunnels are ports of the bridge.
-    let tunnel = locals.first().filter(|_| !network.is_segment());
+    // In a segment the VXLAN devices are ports of the bridge, so they cannot hold addresses.
+    let tunnel = underlay_addresses.first().filter(|_| !network.is_segment());
     let tunnel = tunnel.map(|local| vxlan_device(network.vxlan.vni, Family::of(*local)));
-    let holder = tunnel.or_else(|| bridge.as_ref().map(|bridge| bridge.name.clone()));
+    let address_link = tunnel.or_else(|| bridge.as_ref().map(|bridge| bridge.name.clone()));
     NetworkChoice {
         network: network.name.clone(),
         vni: network.vxlan.vni,
@@ -185,20 +185,20 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         driver: network.vxlan.driver,
         mtu: paths::pod_mtu(world, network).unwrap_or(own.mtu),
         mac: Mac::of_node(&world.local.id()),
-        holder: holder.or(world.local.marks_addresses().then_some(IfName::LOOPBACK)),
-        locals,
+        address_link: address_link.or(world.local.marks_addresses().then_some(IfName::LOOPBACK)),
+        underlay_addresses,
         blocks: world.ipam.served_blocks(&network.name, &world.local.id()).collect(),
         bridge,
-        loose: paths::allowed_paths(world, &network.paths).len() > 1
+        loose_rp_filter: paths::allowed_paths(world, &network.paths).len() > 1
             && world.ipam.carries(network, Family::Ipv4),
-        withheld: paths::withheld_ranges(world, network),
+        blackholed: paths::blackholed_ranges(world, network),
         has_loopback_ports: world.workloads.endpoints().any(|attached| {
             let endpoint = &attached.endpoint;
             endpoint.network == network.name
                 && endpoint.attachment == Attachment::Bridge
                 && has_loopback_ports(endpoint)
         }),
-        closed: world.local.in_sync(),
+        restricts_vxlan_sources: world.local.in_sync(),
         segment: segment::segment_choice(world, network),
     }
 }
@@ -223,32 +223,32 @@ fn decide_peer(world: &World, id: &NodeId) -> Decision {
     for network in
         world.networks.iter().filter(|network| world.networks.conflict(network, &world.local).is_none())
     {
-        let mut ways: Vec<(PathSelection, Vec<Traffic<'_>>)> = Vec::new();
+        let mut selections: Vec<(PathSelection, Vec<Traffic<'_>>)> = Vec::new();
         for traffic in paths::traffic_to(world, network, id) {
-            let way = paths::select_path(world, network, (&own, peer), traffic);
-            match ways.last_mut() {
-                Some((other, all)) if *other == way => all.push(traffic),
-                _ => ways.push((way, vec![traffic])),
+            let selection = paths::select_path(world, network, (&own, peer), traffic);
+            match selections.last_mut() {
+                Some((other, all)) if *other == selection => all.push(traffic),
+                _ => selections.push((selection, vec![traffic])),
             }
         }
-        for (way, traffic) in ways {
-            if way.selected.is_some() {
-                routes.extend(paths::peer_routes(world, network, (&own, peer), way, &traffic));
+        for (selection, traffic) in selections {
+            if selection.selected.is_some() {
+                routes.extend(paths::peer_routes(world, network, (&own, peer), selection, &traffic));
                 continue;
             }
             let no_path = |rejected: RejectedPath| {
                 let RejectedPath { path, reason } = rejected;
                 Condition::NoPath { node: peer.name.clone(), path, reason }
             };
-            decision.conditions.extend(way.rejected.into_iter().map(no_path));
+            decision.conditions.extend(selection.rejected.into_iter().map(no_path));
         }
     }
-    // A pod's address is no node's, whatever somebody publishes.
+    // Ignore published node addresses that are inside a pod pool.
     let of_pod =
-        |address: &IpAddr| world.networks.iter().any(|network| pool_over(network, *address).is_some());
+        |address: &IpAddr| world.networks.iter().any(|network| pool_containing(network, *address).is_some());
     let addresses = peer.all_addresses().filter(|address| !of_pod(address)).collect();
-    let withheld = paths::withheld_blocks(world, id);
-    decision.choice = Some(Choice::Peer(PeerChoice { id: *id, addresses, routes, withheld }));
+    let blackholed = paths::blackholed_blocks(world, id);
+    decision.choice = Some(Choice::Peer(PeerChoice { id: *id, addresses, routes, blackholed }));
     decision
 }
 
@@ -262,29 +262,31 @@ fn decide_endpoint(world: &World, key: &AttachmentKey) -> Decision {
         .filter(|network| world.networks.conflict(network, &world.local).is_none());
     let leaving = *phase == Phase::Leaving;
     if !leaving && (world.local.node().is_none() || (served.is_none() && !world.local.in_sync())) {
-        // What is not known yet may only not have been told yet: what is in the kernel stays as it is.
-        // One that waits for its labels may be shut, so that nothing of it is certain.
+        // The agent is still starting, and the uplink or the network may yet be reported, so the interface is left as
+        // it is. An interface that waits for its labels may be blocked, so not even its anti-spoofing rules are
+        // certain.
         let is_certain = !endpoint.container.as_ref().is_some_and(|container| container.awaits_labels);
         let guard =
             is_certain.then(|| Choice::Guard(endpoint.clone(), table::endpoint_rows(world, endpoint)));
         return Decision { choice: guard, ..Decision::default() };
     }
-    let mut notes = Vec::new();
+    let mut conditions = Vec::new();
     if served.is_none() && !leaving {
-        notes.push(Condition::NetworkGone { pod: endpoint.pod.clone(), network: endpoint.network.clone() });
+        conditions
+            .push(Condition::NetworkGone { pod: endpoint.pod.clone(), network: endpoint.network.clone() });
     }
-    notes.extend(taken_over(world, endpoint));
-    notes.extend(segment::address_in_use_twice(world, endpoint).filter(|_| !leaving));
-    notes.extend(table::over_limit(world, endpoint));
+    conditions.extend(taken_over(world, endpoint));
+    conditions.extend(segment::address_in_use_twice(world, endpoint).filter(|_| !leaving));
+    conditions.extend(table::over_limit(world, endpoint));
     let mtu = served.and_then(|network| paths::pod_mtu(world, network));
-    // A link that is shut carries nothing of any size.
+    // Without an MTU the link stays down, so the fallback value does not matter.
     let choice =
         endpoint_choice(world, endpoint.clone(), mtu.unwrap_or(Mtu::IPV6_MIN), mtu.is_some() && !leaving);
-    Decision { choice: Some(Choice::Endpoint(choice)), conditions: notes, ..Decision::default() }
+    Decision { choice: Some(Choice::Endpoint(choice)), conditions, ..Decision::default() }
 }
 
-/// Another node has the block of a pod's address: this one was taken out of the cluster while its pods lived on. In a segment
-/// they are reached all the same.
+/// Returns a condition if another node owns the block of a pod's address. This happens if this node was removed from
+/// the cluster while its pods kept running. In a segment such pods are still reachable, so there is no condition.
 fn taken_over(world: &World, endpoint: &Endpoint) -> Option<Condition> {
     if world.networks.get(&endpoint.network).is_some_and(Network::is_segment) {
         return None;
@@ -305,7 +307,7 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     let gateway_mac = bridge.as_ref().map_or_else(|| host_mac(endpoint.mac), |bridge| bridge.mac);
     let sources =
         Family::ALL.into_iter().filter_map(|family| world.ipam.source(&endpoint.network, family)).collect();
-    let judged = table::endpoint_rows(world, &endpoint);
+    let policy_rows = table::endpoint_rows(world, &endpoint);
     let bridge = bridge.map(|bridge| bridge.name);
     let network = world.networks.get(&endpoint.network);
     let may_take_sleeve = network.is_some_and(|network| paths::may_take_sleeve(world, network));
@@ -327,11 +329,11 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
         networks,
         gateway_mac,
         sources,
-        judged,
+        policy_rows,
     }
 }
 
-/// What a pod reaches without a gateway by an address: in a segment everybody.
+/// Returns the on-link range and the gateway for a pod's address. In a segment the whole pool is on-link.
 pub(crate) fn pod_network(
     world: &World,
     network: &NetworkName,
@@ -340,7 +342,7 @@ pub(crate) fn pod_network(
     block: &Cidr,
 ) -> PodNetwork {
     let segment = world.networks.get(network).filter(|network| network.is_segment());
-    let pool = segment.and_then(|network| pool_over(network, address));
+    let pool = segment.and_then(|network| pool_containing(network, address));
     let (range, gateway) = match (attachment, pool, Family::of(address)) {
         (Attachment::Routed, _, Family::Ipv4) => (Cidr::host(address), GATEWAY_IPV4),
         (Attachment::Routed, _, Family::Ipv6) => (Cidr::host(address), GATEWAY_IPV6),
@@ -351,8 +353,9 @@ pub(crate) fn pod_network(
     PodNetwork { range, gateway }
 }
 
-/// What the others shall know of a pod's interface on this node: nothing, unless policies speak of its network, frames go to it
-/// from everywhere, or containers may ask for its name. What policies shut has no labels to be published yet.
+/// Returns the entry to publish for a local interface. A CNI pod is published only if its network enforces policies or
+/// is a segment. A Docker or podman container is published so that its name can be resolved, except while it is blocked
+/// waiting for its labels.
 fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
     let attached = world.workloads.endpoint(key).filter(|attached| attached.phase != Phase::Leaving)?;
     let endpoint = &attached.endpoint;

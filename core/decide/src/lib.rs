@@ -5,6 +5,15 @@
 //! 3. [`lower`] turns the desired state into rows, which are kernel objects as values.
 //!
 //! The [`World`] consists of parts with private fields. The functions in [`query`] only read it.
+//!
+//! Terms used throughout the crate:
+//! - *Store*: where the cluster keeps its shared state (Kubernetes, etcd, SQLite or a gossip mesh).
+//! - *Journal*: the agent's local database, which survives a restart.
+//! - *Uplink*: the interface that leads to other nodes. The *underlay* is the network behind it.
+//! - *Pool* and *block*: a network's address range, and the part of it that one node owns.
+//! - *Sleeve*: the agent's userspace UDP tunnel, an alternative to the kernel's VXLAN.
+//! - *Segment*: a bridged network that forms one Ethernet segment across all nodes.
+//! - A node *serves* a network unless the network has a [`Conflict`].
 #![allow(missing_docs, reason = "items whose name says everything have no comment")]
 
 mod addresses;
@@ -44,7 +53,7 @@ pub use ipam::state::{Allocations, Loan, ReleasedAddress};
 pub use local::LocalNode;
 pub use lower::endpoint::inside;
 pub use lower::{GATEWAY_IPV4, GATEWAY_IPV6, is_learned, is_retried, lower};
-pub use networks::conflict::{Conflict, MOST_POOLS};
+pub use networks::conflict::{Conflict, MAX_POOLS};
 pub use networks::egress::EgressRules;
 pub use networks::state::Networks;
 pub use objects::Objects;

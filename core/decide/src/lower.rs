@@ -1,4 +1,5 @@
-//! Lowering: choices written down as rows of the kernel's tables.
+//! Lowering: translates a [`Choice`] into rows. A row is a kernel object as a value, such as a link, an address, a
+//! route, a sysctl or an nftables set element.
 
 pub(crate) mod bandwidth;
 pub(crate) mod endpoint;
@@ -22,43 +23,45 @@ use crate::lower::segment::{lower_segment, lower_stations};
 use crate::segment::vxlan_port;
 use crate::{Choice, NetworkChoice, NodeChoice, PeerChoice, PeerRoutes, RetriedPath};
 
-/// The gateway of every routed pod for IPv4: an address of the host's end (link-local, RFC 3927).
+/// The IPv4 gateway of every routed pod. It is a link-local address (RFC 3927) on the host end of the veth pair.
 pub const GATEWAY_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 
-/// The gateway of every routed pod for IPv6: an address of the host's end.
+/// The IPv6 gateway of every routed pod. It is a link-local address on the host end of the veth pair.
 pub const GATEWAY_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 
-/// The metric of the routes that catch a block's unused addresses: behind every route to a pod.
-const CATCH_METRIC: u32 = 8400;
+/// The metric of the fallback routes that cover a whole block or pool. Every route to a pod or peer takes precedence.
+const FALLBACK_METRIC: u32 = 8400;
 
-/// The metrics of the routes by paths that lose packets now: probes take them, and everything else if the device of the path in
-/// use goes.
+/// The metrics of routes over paths that currently lose packets. Only probes use these routes, unless the device of the
+/// selected path disappears.
 const RETRIED_METRICS: RangeInclusive<u32> = 8410..=8412;
 
-/// The metric of learned routes: behind every route that the cluster's own state calls for.
+/// The metric of routes learned through BGP. Every route that is derived from the cluster's store takes precedence.
 const LEARNED_METRIC: u32 = 8450;
 
-/// Of `rp_filter`: a source must be reached at all, by whichever link.
-const LOOSE: u32 = 2;
+/// The `rp_filter` value for loose mode, in which the source only has to be reachable through some link.
+const RP_FILTER_LOOSE: u32 = 2;
 
-/// The ports that agents talk to each other by: no pod reaches them on a node.
-const CONTROL: [(Protocol, u16); 3] = [(Protocol::Udp, 8473), (Protocol::Tcp, 8474), (Protocol::Udp, 8474)];
+/// The ports on which agents communicate with each other. Pods may not reach these ports on any node.
+const CONTROL_PORTS: [(Protocol, u16); 3] =
+    [(Protocol::Udp, 8473), (Protocol::Tcp, 8474), (Protocol::Udp, 8474)];
 
-/// The same of BGP, where it is spoken, and of BFD beside it.
+/// The ports of BGP and BFD. While this node uses BGP, pods may not reach them on any node.
 pub(crate) const BGP: [(Protocol, u16); 2] = [(Protocol::Tcp, 179), (Protocol::Udp, 3784)];
 
-/// The tables that pods' packets pass: those of bridged pods the first, those of routed pods the second.
+/// The nftables tables that filter pod traffic: `bridge` for bridged pods and `inet` for routed pods.
 const POD_TABLES: [TableFamily; 2] = [TableFamily::Bridge, TableFamily::Inet];
 
-/// The rows of a choice. `netns` is where the pod's end of an interface goes that is still to be made.
+/// Returns the rows for a choice. If a pod's veth pair has yet to be created, `netns` is the namespace for the pod's
+/// end.
 pub fn lower(choice: &Choice, netns: Option<NetnsToken>) -> Vec<Row> {
     match choice {
         Choice::Node(node) => lower_node(node),
         Choice::Network(network) => lower_network(network),
         Choice::Peer(peer) => lower_peer(peer),
         Choice::Endpoint(endpoint) => lower_endpoint(endpoint, netns),
-        Choice::Guard(endpoint, judged) => {
-            lower_guard(endpoint).into_iter().chain(judged.iter().cloned().map(Row::Policy)).collect()
+        Choice::Guard(endpoint, policy_rows) => {
+            lower_guard(endpoint).into_iter().chain(policy_rows.iter().cloned().map(Row::Policy)).collect()
         }
         Choice::Policy(rows) => rows.iter().cloned().map(Row::Policy).collect(),
     }
@@ -75,15 +78,15 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
     let loose = node.loose_rp_filter_on.iter().cloned().map(SysctlKey::UplinkRpFilter);
     let loopback =
         node.enable_ipv6_on_lo.then_some(Sysctl { key: SysctlKey::DisableIpv6(IfName::LOOPBACK), value: 0 });
-    let by_link = accept.chain(loose.map(|key| Sysctl { key, value: LOOSE })).chain(loopback);
+    let by_link = accept.chain(loose.map(|key| Sysctl { key, value: RP_FILTER_LOOSE })).chain(loopback);
     let sysctls = by_link.chain(forward.chain(from).map(|key| Sysctl { key, value: 1 })).map(Row::Sysctl);
-    let mut rows = lower_way_out(node);
+    let mut rows = lower_egress(node);
     rows.extend(node.name_servers.iter().map(|address| own_address(&IfName::LOOPBACK, *address)));
     rows.extend(node.sleeve.iter().flat_map(|mtu| lower_sleeve(node, *mtu)));
     for table in POD_TABLES {
         rows.extend(node.addresses.iter().map(|address| element(table, ElementValue::Node(*address))));
         let tunnels = node.tunnels.iter().map(|port| ElementValue::Tunnel(Protocol::Udp, *port));
-        let control = CONTROL.into_iter().chain(BGP.into_iter().filter(|_| node.speaks_bgp));
+        let control = CONTROL_PORTS.into_iter().chain(BGP.into_iter().filter(|_| node.speaks_bgp));
         let control = control.map(|(protocol, port)| ElementValue::Control(protocol, port));
         rows.extend(tunnels.chain(control).map(|member| element(table, member)));
     }
@@ -91,33 +94,35 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
     rows
 }
 
-/// The device that the agent reads packets from.
+/// Returns the rows for the TUN device from which the sleeve reads packets.
 fn lower_sleeve(node: &NodeChoice, mtu: Mtu) -> Vec<Row> {
     let device = link(&IfName::SLEEVE, LinkKind::Tun, Mac::from_bytes([0; 6]), mtu, "tartan sleeve".into());
-    let mut rows = carries(device, &node.forward.iter().copied().collect());
+    let mut rows = forwarding_link(device, &node.forward.iter().copied().collect());
     if node.forward.contains(&Family::Ipv4) {
         rows.extend(accept_any_source(&IfName::SLEEVE));
     }
     rows
 }
 
-/// Has a tunnel's device take in IPv4 packets whose answers leave by another one: a peer may change its path before this node does.
-/// On a device without an IPv4 address the loose filter is as strict as the other (net/ipv4/fib_frontend.c,
-/// `__fib_validate_source`), so it gets one that is no source for anything.
+/// Lets a tunnel device accept IPv4 packets whose replies leave through another device, because a peer may switch paths
+/// before this node does. On a device without an IPv4 address, loose `rp_filter` behaves like strict
+/// (net/ipv4/fib_frontend.c, `__fib_validate_source`), so the device gets a host-scoped address that is never used as a
+/// source.
 fn accept_any_source(device: &IfName) -> [Row; 2] {
-    let filter = Sysctl { key: SysctlKey::LinkRpFilter(device.clone()), value: LOOSE };
+    let filter = Sysctl { key: SysctlKey::LinkRpFilter(device.clone()), value: RP_FILTER_LOOSE };
     let address = InterfaceAddress::host(GATEWAY_IPV4);
     let address = Address { link: device.clone(), address, scope: AddressScope::Host };
     [Row::Sysctl(filter), Row::Address(address)]
 }
 
-/// As long as the way out is not known, that which the kernel has stays.
-fn lower_way_out(node: &NodeChoice) -> Vec<Row> {
-    let way_out = node.egress.as_ref();
-    let parts = way_out.map(|out| Parts {
+/// Returns the rows for masquerading and network isolation. While these rules are unknown, `parts` is `None`, which
+/// leaves the kernel's existing rules in place.
+fn lower_egress(node: &NodeChoice) -> Vec<Row> {
+    let egress = node.egress.as_ref();
+    let parts = egress.map(|out| Parts {
         masquerade: !out.masquerade.is_empty(),
         isolation: !out.cross_network.is_empty(),
-        judged: node.judges_frames,
+        judged: node.has_bridge_policy,
         host_ports: node.has_host_ports,
     });
     let mut rows = vec![Row::Ruleset(Ruleset { intact: true, parts, refuses_plain: node.refuses_plain })];
@@ -125,7 +130,7 @@ fn lower_way_out(node: &NodeChoice) -> Vec<Row> {
         let members = pairs.iter().map(|(from, to)| member(*from, *to));
         members.map(|member| element(TableFamily::Inet, member)).collect::<Vec<_>>()
     };
-    if let Some(out) = way_out {
+    if let Some(out) = egress {
         rows.extend(all(&out.masquerade, ElementValue::Masquerade));
         rows.extend(all(&out.no_masquerade, ElementValue::NoMasquerade));
         rows.extend(all(&out.cross_network, ElementValue::CrossNetwork));
@@ -142,38 +147,41 @@ fn element(table: TableFamily, member: ElementValue) -> Row {
 fn lower_network(network: &NetworkChoice) -> Vec<Row> {
     let pools = network.segment.iter().flat_map(|segment| &segment.pools);
     let families: BTreeSet<Family> = network.blocks.iter().chain(pools).map(Cidr::family).collect();
-    let mut devices: Vec<Link> = network.locals.iter().map(|local| vxlan(network, *local)).collect();
-    // A datapath of Open vSwitch has one port for all.
+    let mut devices: Vec<Link> =
+        network.underlay_addresses.iter().map(|local| vxlan(network, *local)).collect();
+    // Open vSwitch uses one device for all underlay addresses.
     devices.dedup();
     let mut rows: Vec<Row> = Vec::new();
     for device in devices {
-        // Ports of a segment's bridge have no packets of their own.
-        if network.loose && network.segment.is_none() {
+        // In a segment the device is a bridge port, so reverse path filtering does not apply to it.
+        if network.loose_rp_filter && network.segment.is_none() {
             rows.extend(accept_any_source(&device.name));
         }
-        rows.extend(carries(device, &families));
+        rows.extend(forwarding_link(device, &families));
     }
-    // One link holds the node's addresses; routes by others name them as their source.
+    // Only one link holds the node's addresses. Routes over other links name them as their preferred source.
     let own =
-        |holder| network.blocks.iter().map(move |block| own_address(holder, tartan_ipam::own_address(block)));
-    rows.extend(network.holder.iter().flat_map(own));
-    if network.closed && !network.locals.is_empty() {
+        |link| network.blocks.iter().map(move |block| own_address(link, tartan_ipam::own_address(block)));
+    rows.extend(network.address_link.iter().flat_map(own));
+    if network.restricts_vxlan_sources && !network.underlay_addresses.is_empty() {
         rows.push(element(TableFamily::Inet, ElementValue::Vxlan(network.port, network.vni)));
     }
-    if !network.withheld.is_empty() && !network.locals.is_empty() {
+    if !network.blackholed.is_empty() && !network.underlay_addresses.is_empty() {
         rows.push(element(TableFamily::Inet, ElementValue::EncryptedVxlan(network.port, network.vni)));
     }
     if network.segment.is_none() {
-        rows.extend(network.blocks.iter().chain(&network.withheld).map(|range| Row::Route(catch(*range))));
+        rows.extend(
+            network.blocks.iter().chain(&network.blackholed).map(|range| Row::Route(blackhole(*range))),
+        );
     }
     if let Some(bridge) = &network.bridge {
         let alias = format!("tartan network {}", network.network);
         let bridge_link = link(&bridge.name, LinkKind::Bridge, bridge.mac, network.mtu, alias);
         let bridge_link = Link { in_segment: network.segment.is_some(), ..bridge_link };
-        rows.extend(carries(bridge_link, &families));
+        rows.extend(forwarding_link(bridge_link, &families));
     }
     if let Some(bridge) = network.bridge.as_ref().filter(|bridge| bridge.pods) {
-        // It stays when the last such pod is gone.
+        // The row is also written when the value is 0, because the setting would otherwise outlive the last such pod.
         let localnet = SysctlKey::RouteLocalnet(bridge.name.clone());
         rows.push(Row::Sysctl(Sysctl { key: localnet, value: network.has_loopback_ports.into() }));
         match &network.segment {
@@ -181,27 +189,28 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
             None => rows.extend(network.blocks.iter().flat_map(|block| onto_bridge(&bridge.name, block))),
         }
         if families.contains(&Family::Ipv6) {
-            // Without a link-local address the kernel solicits no neighbor for packets that it forwards
-            // (net/ipv6/ndisc.c, ndisc_send_ns).
+            // Without a link-local address, the kernel sends no neighbor solicitations for packets that it forwards
+            // (net/ipv6/ndisc.c, `ndisc_send_ns`).
             rows.push(link_local(&bridge.name, GATEWAY_IPV6, 64));
         }
     }
     rows
 }
 
-/// What the node sends by an interface without an address of its own would come from an IPv4 address of the loopback interface
-/// that is valid everywhere (net/ipv4/devinet.c, `inet_select_addr`).
-fn own_address(holder: &IfName, address: IpAddr) -> Row {
+/// Returns the row for one of the node's own addresses. An IPv4 address on the loopback interface gets link scope. With
+/// global scope, the kernel would use it as the source on any interface that has no address (net/ipv4/devinet.c,
+/// `inet_select_addr`).
+fn own_address(link: &IfName, address: IpAddr) -> Row {
     let scope = match Family::of(address) {
-        Family::Ipv4 if *holder == IfName::LOOPBACK => AddressScope::Link,
+        Family::Ipv4 if *link == IfName::LOOPBACK => AddressScope::Link,
         _ => AddressScope::Global,
     };
-    Row::Address(Address { link: holder.clone(), address: InterfaceAddress::host(address), scope })
+    Row::Address(Address { link: link.clone(), address: InterfaceAddress::host(address), scope })
 }
 
-/// A link and the settings without which it forwards nothing of these families: it has them from the defaults of its
-/// namespace, which are not ours.
-fn carries(link: Link, families: &BTreeSet<Family>) -> Vec<Row> {
+/// Returns a link together with the sysctls that it needs to forward these families. A new link inherits these settings
+/// from the namespace's defaults, which the agent does not control.
+fn forwarding_link(link: Link, families: &BTreeSet<Family>) -> Vec<Row> {
     let settings = families.iter().map(|family| match family {
         Family::Ipv4 => Sysctl { key: SysctlKey::LinkForward(link.name.clone()), value: 1 },
         Family::Ipv6 => Sysctl { key: SysctlKey::DisableIpv6(link.name.clone()), value: 0 },
@@ -219,7 +228,7 @@ fn vxlan(network: &NetworkChoice, local: IpAddr) -> Link {
     device(network, &vxlan_port(network.vni, network.driver, Family::of(local)), kind)
 }
 
-/// A device that leads to other nodes: in a segment a port of the network's bridge.
+/// Returns a tunnel device of a network. In a segment the device is a port of the network's bridge.
 fn device(network: &NetworkChoice, name: &IfName, kind: LinkKind) -> Link {
     let alias = format!("tartan network {}", network.network);
     let bridge = network.bridge.as_ref().filter(|_| network.segment.is_some());
@@ -234,8 +243,9 @@ fn link(name: &IfName, kind: LinkKind, mac: Mac, mtu: Mtu, alias: String) -> Lin
     Link { name, kind, mac, mtu, up, master, hairpin_nat, in_segment, gso_max_size, alias, peer }
 }
 
-/// The gateway of a block, and the way to the block's pods. The route that the kernel makes for an address with a
-/// network would be nobody's: when it is deleted, only taking the address away and giving it again brings it back.
+/// Returns a block's gateway address on the bridge, and the route to the block. The address is a host address with an
+/// explicit route, because the agent would not own the kernel's automatic prefix route: if that route is deleted, only
+/// removing and re-adding the address restores it.
 fn onto_bridge(bridge: &IfName, block: &Cidr) -> [Row; 2] {
     let gateway = tartan_ipam::gateway(block);
     let address = InterfaceAddress::host(gateway);
@@ -254,18 +264,18 @@ fn link_local(link: &IfName, address: IpAddr, length: u8) -> Row {
     Row::Address(Address { link: link.clone(), address, scope: AddressScope::Link })
 }
 
-/// Packets to an own block's unused addresses end here instead of following the default route out and back, and so do packets
-/// that must not leave unencrypted.
-fn catch(block: Cidr) -> Route {
-    Route { dst: block, metric: CATCH_METRIC, kind: RouteKind::Blackhole, source: None, mtu: None }
+/// Returns a blackhole route. It keeps packets for unused addresses of a local block from looping through the default
+/// route, and it drops packets that must not leave unencrypted.
+fn blackhole(block: Cidr) -> Route {
+    Route { dst: block, metric: FALLBACK_METRIC, kind: RouteKind::Blackhole, source: None, mtu: None }
 }
 
 fn lower_peer(peer: &PeerChoice) -> Vec<Row> {
     let nodes = peer.addresses.iter().map(|address| ElementValue::Node(*address));
     let nodes = nodes.flat_map(|member| POD_TABLES.map(|table| element(table, member.clone())));
-    let withheld = peer.withheld.iter().map(|block| Row::Route(catch(*block)));
+    let blackholed = peer.blackholed.iter().map(|block| Row::Route(blackhole(*block)));
     let routes = peer.routes.iter().flat_map(|routes| lower_routes(routes, Mac::of_node(&peer.id)));
-    nodes.chain(withheld).chain(routes).collect()
+    nodes.chain(blackholed).chain(routes).collect()
 }
 
 fn lower_routes(routes: &PeerRoutes, mac: Mac) -> Vec<Row> {
@@ -281,7 +291,7 @@ fn lower_routes(routes: &PeerRoutes, mac: Mac) -> Vec<Row> {
     rows
 }
 
-/// What a path to a peer's blocks needs, with its routes as `finish` has them.
+/// Returns the rows that route a peer's blocks over one path. `finish` adjusts each route.
 fn lower_path(
     routes: &PeerRoutes,
     path: &SelectedPath,
@@ -300,7 +310,7 @@ fn lower_path(
         Path::Vxlan => {
             let device = vxlan_port(routes.vni, routes.driver, path.underlay.family);
             let entry = Fdb { link: device.clone(), mac, dst: path.underlay.remote };
-            // A datapath of Open vSwitch has flows instead.
+            // Open vSwitch uses flows instead of FDB entries.
             let is_kernel = routes.driver == VxlanDriver::Kernel;
             let mut rows: Vec<Row> = is_kernel.then_some(Row::Fdb(entry)).into_iter().collect();
             for (block, source) in blocks {
@@ -323,9 +333,9 @@ fn lower_path(
     }
 }
 
-/// The address by which routes name a peer on the overlay. For IPv6 it is link-local (RFC 4291, appendix A): the kernel
-/// refuses any other to which some foreign route leads by another link, also onlink (net/ipv6/route.c,
-/// ip6_route_check_nh).
+/// Returns the next hop for a peer's block over VXLAN. For IPv6 it is a link-local address (RFC 4291, appendix A),
+/// because the kernel rejects any other next hop that an unrelated route reaches through a different link, even with
+/// `onlink` (net/ipv6/route.c, `ip6_route_check_nh`).
 fn next_hop(block: &Cidr, mac: Mac) -> IpAddr {
     match block.family() {
         Family::Ipv4 => tartan_ipam::own_address(block),
@@ -333,7 +343,7 @@ fn next_hop(block: &Cidr, mac: Mac) -> IpAddr {
     }
 }
 
-/// The link-local address that a host makes of its MAC address (RFC 4291, appendix A).
+/// Returns the IPv6 link-local address that is derived from a MAC address (RFC 4291, appendix A).
 pub(crate) fn link_local_of(mac: Mac) -> IpAddr {
     let [a, b, c, d, e, f] = mac.bytes();
     let interface = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
@@ -345,17 +355,17 @@ fn via(dst: Cidr, gateway: IpAddr, link: &IfName, source: Option<IpAddr>) -> Rou
     Route { dst, metric: Route::usual_metric(dst.family()), kind, source, mtu: None }
 }
 
-/// Whether a route is one that a routing protocol has learned.
+/// Returns true if a route was learned from a routing protocol.
 pub fn is_learned(route: &Route) -> bool {
     route.metric == LEARNED_METRIC
 }
 
-/// Whether a route is by a path that is only tried: packets take another one.
+/// Returns true if a route belongs to a faulty path that is only being probed, while traffic takes another path.
 pub fn is_retried(route: &Route) -> bool {
     RETRIED_METRICS.contains(&route.metric)
 }
 
-/// The route to a prefix that a routing protocol has learned.
+/// Returns the route for a prefix that was learned from a routing protocol.
 pub(crate) fn learned_route(
     dst: Cidr,
     next_hops: NextHops,

@@ -1,4 +1,5 @@
-//! The way to each peer: which of the allowed paths is taken, and why no better one.
+//! Selects the path to each peer (direct, VXLAN, sleeve or relay), and explains why more preferred paths are rejected.
+//! Also computes the MTU and the encryption of each path.
 
 pub(crate) mod probe_targets;
 pub(crate) mod sleeve;
@@ -12,51 +13,74 @@ use tartan_paths::{Carrier, PathSelection, Payload, Reason, SelectedPath, path_m
 
 use crate::{PeerRoutes, RetriedPath, World, segment};
 
-/// Packets that all take the same way to a peer.
+/// A class of packets that all take the same path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Traffic<'a> {
     family: Family,
-    /// The paths that they may take, best first.
+    /// The allowed paths, in order of preference.
     paths: &'a [Path],
 }
 
-/// How packets to a peer are encrypted.
+/// The state of encryption with one peer, as the tunnel reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seal {
-    /// By what in the sleeve; None as long as the two have no keys.
+    /// The cipher in the sleeve, or `None` until the two nodes have agreed on keys.
     pub sleeve: Option<Cipher>,
-    /// Why they have none.
+    /// The reason why the nodes have no keys.
     pub no_keys: Option<String>,
-    /// By what in VXLAN, by IPsec; None if the kernels do not.
+    /// The cipher with which IPsec encrypts VXLAN, or `None` if IPsec is not in use.
     pub vxlan: Option<Cipher>,
-    /// Why they do not, if they cannot.
+    /// The reason why IPsec is unavailable.
     pub no_ipsec: Option<String>,
 }
 
-/// Whether this node and a peer have keys. They keep them until both have heard that no network is encrypted any more.
+/// Returns true if this node and a peer share keys. They keep the keys until both know that encryption is disabled.
 pub(crate) fn has_keys(world: &World, peer: &Node) -> bool {
     let mut ends = [world.local.sleeve(), peer.sleeve].into_iter();
     let can_encrypt = ends.all(|end| end.is_some_and(|end| end.key.is_some()));
-    can_encrypt && world.peers.seal(&peer.id).is_some_and(|seal| seal.sleeve.is_some())
+    can_encrypt && world.peers.encryption_state(&peer.id).is_some_and(|state| state.sleeve.is_some())
 }
 
-/// Whether packets to a peer have to be encrypted. A peer that has not yet heard of the end of `required` refuses plain ones.
+/// Returns true if packets to a peer should be encrypted. This stays true while keys exist, because a peer drops
+/// unencrypted packets until it learns that encryption is no longer required.
 pub(crate) fn is_encrypted_to(world: &World, peer: &Node) -> bool {
     world.networks.is_encrypted() || has_keys(world, peer)
 }
 
-/// The paths that packets may take, best first. If they are encrypted the sleeve is among them, whatever the network says: some
-/// kernels have no IPsec, and some firewalls do not let it pass. Packets that others may pass on go there directly if they can.
+/// Returns the paths that packets may take, in order of preference. With encryption the sleeve is always allowed,
+/// because some kernels lack IPsec and some firewalls block it. If relays are allowed, the sleeve is tried before them.
 pub(crate) fn allowed_paths<'a>(world: &World, paths: &'a [Path]) -> Cow<'a, [Path]> {
     with_sleeve(paths, world.networks.is_encrypted())
 }
 
-/// Whether agents may carry packets of a network.
+/// Adds the sleeve to a list of paths if packets are encrypted or if relays are allowed.
+fn with_sleeve(paths: &[Path], is_encrypted: bool) -> Cow<'_, [Path]> {
+    let relay = paths.iter().position(|path| *path == Path::Relay);
+    if paths.contains(&Path::Sleeve) || relay.is_none() && !is_encrypted {
+        return Cow::Borrowed(paths);
+    }
+    let mut all = paths.to_vec();
+    all.insert(relay.unwrap_or(paths.len()), Path::Sleeve);
+    Cow::Owned(all)
+}
+
+/// Returns true if a network's packets may pass through the sleeve.
 pub(crate) fn may_take_sleeve(world: &World, network: &Network) -> bool {
     allowed_paths(world, &network.paths).contains(&Path::Sleeve)
 }
 
-/// The MTU of a network's pods on a node.
+/// Returns the MTU of a network's pods, or `None` until the agent has searched for an uplink.
+pub fn pod_mtu(world: &World, network: &Network) -> Option<Mtu> {
+    let fixed = match network.mtu {
+        MtuChoice::Auto => None,
+        MtuChoice::Bytes(mtu) => Some(mtu),
+    };
+    let mtu = world.local.node().map(|own| fitting_mtu(world, &own, network, fixed))?;
+    // The kernel disables IPv6 on a link with an MTU below 1280. Keep 1280, and let the tunnel's packets be fragmented.
+    Some(if world.ipam.carries(network, Family::Ipv6) { mtu.max(Mtu::IPV6_MIN) } else { mtu })
+}
+
+/// Returns the MTU of a network's pods on a node, before it is raised to the minimum for IPv6.
 pub(crate) fn fitting_mtu(world: &World, own: &Node, network: &Network, fixed: Option<Mtu>) -> Mtu {
     tartan_paths::pod_mtu(
         own,
@@ -70,20 +94,20 @@ fn payload(world: &World, is_frame: bool) -> Payload {
     Payload { is_sealed: world.networks.is_encrypted(), is_frame }
 }
 
-/// The MTU of the sleeve's device; None if the agent carries no packets. The device is there as long as it does: peers may
-/// learn later than this node that a network does not use it any more.
+/// Returns the MTU of the sleeve's device, or `None` if the agent does not run the sleeve. The device exists even if no
+/// network allows the sleeve any more, because peers may learn of that change later than this node.
 pub(crate) fn sleeve_mtu(world: &World) -> Option<Mtu> {
     world.local.sleeve()?;
     world.networks.iter().filter_map(|network| pod_mtu(world, network)).max()
 }
 
-/// The packets of a network that go to a peer, by what decides about their way.
+/// Divides a network's traffic to a peer into classes, by address family and allowed paths.
 pub(crate) fn traffic_to<'a>(world: &World, network: &'a Network, peer: &NodeId) -> Vec<Traffic<'a>> {
     let mut all = Vec::new();
     for family in Family::ALL.into_iter().filter(|family| world.ipam.carries(network, *family)) {
         let blocks = world.ipam.blocks_of(&network.name, peer).filter(|block| block.family() == family);
         let mut paths: Vec<&[Path]> = blocks.map(|block| network.paths_to(&block)).collect();
-        // It may get a block of any pool.
+        // The peer has no block yet, and may get one from any pool.
         if paths.is_empty() {
             paths.push(&network.paths);
         }
@@ -94,7 +118,7 @@ pub(crate) fn traffic_to<'a>(world: &World, network: &'a Network, peer: &NodeId)
     all
 }
 
-/// The way to a peer for packets of a network.
+/// Selects the path to a peer for one class of a network's traffic.
 pub(crate) fn select_path(
     world: &World,
     network: &Network,
@@ -103,17 +127,17 @@ pub(crate) fn select_path(
 ) -> PathSelection {
     let paths = with_sleeve(paths, is_encrypted_to(world, peer));
     tartan_paths::choose(own, peer, &paths, family, |path| {
-        let unencrypted = || unencrypted(world, peer, path.path, &network.paths);
-        let no_relay = || if path.path == Path::Relay { no_relay(world, peer) } else { None };
+        let unencrypted = || why_unencrypted(world, peer, path.path, &network.paths);
+        let no_relay = || if path.path == Path::Relay { why_no_relay(world, peer) } else { None };
         let lost = || path_fault(world, network, peer, path.path);
-        misdirected(world, peer, path).or_else(unencrypted).or_else(no_relay).or_else(lost)
+        why_misdirected(world, peer, path).or_else(unencrypted).or_else(no_relay).or_else(lost)
     })
 }
 
-/// Why no node could pass packets on to a peer, as far as the nodes tell whom they reach.
-fn no_relay(world: &World, peer: &Node) -> Option<Reason> {
+/// Returns the reason why no node can relay packets to a peer, based on the reachability that nodes publish.
+fn why_no_relay(world: &World, peer: &Node) -> Option<Reason> {
     let fault = |path| world.peers.path_state(peer, path).fault;
-    // The sleeve has found relays, maybe two in a row.
+    // The sleeve has already found a working route, possibly through two relays.
     if fault(Path::Sleeve).is_some() && fault(Path::Relay).is_none() {
         return None;
     }
@@ -136,11 +160,11 @@ fn no_relay(world: &World, peer: &Node) -> Option<Reason> {
     }
 }
 
-/// Why packets that are sent to the other end of a path would not reach the peer.
-pub(crate) fn misdirected(world: &World, peer: &Node, path: &SelectedPath) -> Option<Reason> {
+/// Returns the reason why packets sent to a path's remote address would not arrive at the peer.
+pub(crate) fn why_misdirected(world: &World, peer: &Node, path: &SelectedPath) -> Option<Reason> {
     let address = path.underlay.remote;
-    // Of any network: packets to it would go to that network's pods.
-    let over = |network: &Network| pool_over(network, address).map(|pool| (pool, network.name.clone()));
+    // If the address is in a pool of any network, packets to it would be routed to that network's pods.
+    let over = |network: &Network| pool_containing(network, address).map(|pool| (pool, network.name.clone()));
     if let Some((pool, network)) = world.networks.iter().find_map(over) {
         return Some(Reason::InPool { address, pool, network });
     }
@@ -151,12 +175,13 @@ pub(crate) fn misdirected(world: &World, peer: &Node, path: &SelectedPath) -> Op
     Some(Reason::SharedAddress { peer: peer.name.clone(), other: other.name.clone(), address })
 }
 
-/// Why packets must not take a path although it may carry them: they would not be encrypted. VXLAN stays allowed while there
-/// are no keys yet. If encryption is required, plain packets are dropped there, and probes find that out. `paths` are those
-/// that the network names.
-fn unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Option<Reason> {
+/// Returns the reason why encryption rules out a path. `paths` are the paths that the network's configuration lists.
+///
+/// VXLAN stays allowed while there are no keys yet. If encryption is required, unencrypted VXLAN packets are dropped,
+/// and probes detect the loss.
+fn why_unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Option<Reason> {
     let has_keys = has_keys(world, peer);
-    // Without encryption, keys go once the peer has heard of that, too.
+    // After encryption is disabled, the keys stay in use until the peer has learned of the change, too.
     let encryption = match world.networks.encryption() {
         Encryption::Off if has_keys => Encryption::Preferred,
         wanted => wanted,
@@ -170,60 +195,61 @@ fn unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Option
         let cause = no_password.filter(|_| path.is_by_agents() && is_only_for_encryption)?;
         return Some(Reason::NoKeys { peer: peer.name.clone(), cause });
     }
-    let seal = world.peers.seal(&peer.id);
+    let state = world.peers.encryption_state(&peer.id);
     match path {
-        // Without VXLAN there is no other way yet.
+        // Without keys and without VXLAN, this is the only usable path for now.
         Path::Direct if encryption == Encryption::Preferred && !has_keys && !paths.contains(&Path::Vxlan) => {
             None
         }
         Path::Direct => Some(Reason::NotEncrypted { peer: peer.name.clone() }),
         Path::Vxlan => {
-            let cause = seal.and_then(|seal| seal.no_ipsec.clone()).filter(|_| has_keys)?;
+            let cause = state.and_then(|state| state.no_ipsec.clone()).filter(|_| has_keys)?;
             Some(Reason::NoIpsec { cause })
         }
         Path::Sleeve | Path::Relay if has_keys => None,
         Path::Sleeve | Path::Relay if encryption == Encryption::Preferred && !is_only_for_encryption => None,
         Path::Sleeve | Path::Relay => {
-            let cause = no_password.or_else(|| seal?.no_keys.clone());
+            let cause = no_password.or_else(|| state?.no_keys.clone());
             let cause = cause.unwrap_or_else(|| "the two have not agreed on any yet".into());
             Some(Reason::NoKeys { peer: peer.name.clone(), cause })
         }
     }
 }
 
-/// Why packets to a peer are not encrypted, where they should be.
+/// Returns the reason why packets to a peer cannot be encrypted, if encryption is enabled.
 pub(crate) fn plain_reason(world: &World, peer: &Node) -> Option<Reason> {
-    if world.networks.is_encrypted() { unencrypted(world, peer, Path::Sleeve, &[]) } else { None }
+    if world.networks.is_encrypted() { why_unencrypted(world, peer, Path::Sleeve, &[]) } else { None }
 }
 
-/// Why packets to a peer travel in the clear, if encryption is preferred and they do.
+/// Returns the reason why packets to a peer are sent unencrypted although encryption is preferred.
 pub fn sent_in_the_clear(world: &World, peer: &Node) -> Option<Reason> {
     let is_plain = world.networks.encryption() == Encryption::Preferred
         && cipher_of(world, &peer.id, Path::Vxlan).is_none();
     plain_reason(world, peer).filter(|_| is_plain)
 }
 
-/// Why packets to a peer are dropped, if they have to be encrypted and the two have no keys.
+/// Returns the reason why there are no keys for a peer although encryption is required. Packets to that peer are
+/// dropped.
 pub fn missing_keys(world: &World, peer: &NodeId) -> Option<Reason> {
     let peer = world.peers.get(peer).filter(|_| world.networks.encryption() == Encryption::Required)?;
     plain_reason(world, peer)
 }
 
-/// Why encrypted packets to a peer take the sleeve, where a network would have them take VXLAN. That IPsec does not pass NAT is no
-/// failure.
+/// Returns the reason why encrypted packets to a peer fall back from VXLAN with IPsec to the sleeve. NAT between the
+/// nodes does not count as a failure, because IPsec is not expected to work through it.
 pub fn ipsec_failure(world: &World, peer: &Node) -> Option<Reason> {
     let own = world.local.uplink()?;
     let has_nat = !own.public_addresses.is_empty() || !peer.public_addresses.is_empty();
-    // If the peer does not answer in the sleeve either, it may be down.
+    // If the peer does not answer through the sleeve either, it may simply be down.
     if has_nat || !has_keys(world, peer) || world.peers.path_state(peer, Path::Sleeve).fault.is_some() {
         return None;
     }
     let network = world.networks.iter().find(|network| network.paths.contains(&Path::Vxlan))?;
     let lost = || path_fault(world, network, peer, Path::Vxlan);
-    unencrypted(world, peer, Path::Vxlan, &network.paths).or_else(lost)
+    why_unencrypted(world, peer, Path::Vxlan, &network.paths).or_else(lost)
 }
 
-/// Which packets a path loses, as far as probes and the sleeve tell.
+/// Returns the packet loss that probes or the sleeve have detected on a path, as a reason to reject the path.
 fn path_fault(world: &World, network: &Network, peer: &Node, path: Path) -> Option<Reason> {
     let fault = world.peers.path_state(peer, path).fault?;
     let carrier = match path {
@@ -235,33 +261,34 @@ fn path_fault(world: &World, network: &Network, peer: &Node, path: Path) -> Opti
     Some(Reason::Fault { peer: peer.name.clone(), fault, carrier })
 }
 
-/// By what packets to a peer are encrypted on a path, if they are.
+/// Returns the cipher that encrypts packets to a peer on a path, or `None` if they are not encrypted.
 pub(crate) fn cipher_of(world: &World, peer: &NodeId, path: Path) -> Option<Cipher> {
     let peer = world.peers.get(peer).filter(|peer| is_encrypted_to(world, peer))?;
-    let seal = world.peers.seal(&peer.id)?;
+    let state = world.peers.encryption_state(&peer.id)?;
     match path {
         Path::Direct => None,
-        Path::Vxlan => seal.vxlan,
-        Path::Sleeve | Path::Relay => seal.sleeve,
+        Path::Vxlan => state.vxlan,
+        Path::Sleeve | Path::Relay => state.sleeve,
     }
 }
 
-/// The largest packet between pods that a path to a peer carries whole, also with an Ethernet header if `is_frame`.
+/// Returns the size of the largest pod packet that a path to a peer carries without fragmentation. If `is_frame` is
+/// set, the path also has to carry the packet's Ethernet header.
 pub(crate) fn mtu_to(world: &World, own: &Node, peer: &Node, path: &SelectedPath, is_frame: bool) -> Mtu {
     let payload = Payload { is_sealed: is_encrypted_to(world, peer), is_frame };
     let whole = path_mtu(own, peer, path, payload);
     world.peers.path_state(peer, path.path).mtu.map_or(whole, |found| found.min(whole))
 }
 
-/// The routes to a peer's blocks by the way that was chosen for these packets.
+/// Returns the routes to those blocks of a peer that belong to these traffic classes, over the selected path.
 pub(crate) fn peer_routes(
     world: &World,
     network: &Network,
     (own, peer): (&Node, &Node),
-    way: PathSelection,
+    selection: PathSelection,
     traffic: &[Traffic<'_>],
 ) -> Option<PeerRoutes> {
-    let (selected, uplink) = way.selected.zip(world.local.uplink())?;
+    let (selected, uplink) = selection.selected.zip(world.local.uplink())?;
     let to = |block: &Cidr| Traffic { family: block.family(), paths: network.paths_to(block) };
     let blocks = world
         .ipam
@@ -271,7 +298,7 @@ pub(crate) fn peer_routes(
     let blocks: Vec<_> = blocks.collect();
     let has_ipv6 = traffic.iter().any(|traffic| traffic.family == Family::Ipv6);
     let mtu = |path: &SelectedPath| route_mtu(world, network, (own, peer), path, has_ipv6);
-    let retried = way.retried.iter().filter(|path| !path.path.is_by_agents());
+    let retried = selection.retried.iter().filter(|path| !path.path.is_by_agents());
     let retried = retried.map(|path| RetriedPath { path: *path, mtu: mtu(path) }).collect();
     let stations = segment::peer_stations(world, network, &peer.id);
     (!blocks.is_empty() || stations.is_some()).then(|| PeerRoutes {
@@ -282,13 +309,13 @@ pub(crate) fn peer_routes(
         mtu: mtu(&selected),
         retried,
         blocks,
-        rejected: way.rejected,
-        is_told_by_bgp: network.bgp.is_some(),
+        rejected: selection.rejected,
+        uses_bgp: network.bgp.is_some(),
         stations,
     })
 }
 
-/// The MTU of a route, where the link that it leaves by takes larger packets than may be sent.
+/// Returns the MTU to set on a route, or `None` if the MTU of the outgoing link is already low enough.
 fn route_mtu(
     world: &World,
     network: &Network,
@@ -297,15 +324,16 @@ fn route_mtu(
     has_ipv6: bool,
 ) -> Option<Mtu> {
     let whole = mtu_to(world, own, peer, path, network.is_segment());
-    // IPv6 knows no less (RFC 8200, section 5).
+    // IPv6 requires an MTU of at least 1280 (RFC 8200, section 5).
     let whole = if has_ipv6 { whole.max(Mtu::IPV6_MIN) } else { whole };
     let pods = pod_mtu(world, network)?;
     let taken = match path.path {
-        // Fragments that a bridge's netfilter has put together are cut again by the route's MTU alone
-        // (net/bridge/br_netfilter_ipv6.c: what their sender's was is lost), so what pods may not send is said on the uplink, too.
+        // Bridge netfilter reassembles fragments and then fragments the packet again by the route's MTU alone, because
+        // the original fragment size is lost (net/bridge/br_netfilter_ipv6.c). So routes over the uplink need the pods'
+        // MTU, too.
         Path::Direct => own.mtu.max(pods),
         Path::Vxlan => pods,
-        // In a segment they leave by the bridge.
+        // In a segment the outgoing link is the bridge.
         Path::Sleeve | Path::Relay if network.is_segment() => pods,
         Path::Sleeve | Path::Relay => sleeve_mtu(world)?,
     };
@@ -313,9 +341,9 @@ fn route_mtu(
     (least < taken).then_some(least)
 }
 
-/// The blocks of a peer that packets must not be sent to unencrypted, not even while no way leads there. Frames of a segment only
-/// leave by tunnels.
-pub(crate) fn withheld_blocks(world: &World, peer: &NodeId) -> Vec<Cidr> {
+/// Returns the blocks of a peer that need a blackhole route, so that packets never leave unencrypted while there is no
+/// path. A segment needs none, because its frames leave only through tunnels.
+pub(crate) fn blackholed_blocks(world: &World, peer: &NodeId) -> Vec<Cidr> {
     let is_required = world.networks.encryption() == Encryption::Required;
     let blocks = world.ipam.owned_by(peer).iter().filter(|_| is_required);
     let is_segment = |name: &NetworkName| world.networks.get(name).is_some_and(Network::is_segment);
@@ -323,34 +351,13 @@ pub(crate) fn withheld_blocks(world: &World, peer: &NodeId) -> Vec<Cidr> {
     blocks.map(|(_, block)| *block).collect()
 }
 
-/// The same of a network as a whole: this node may not know yet which peer has a block.
-pub(crate) fn withheld_ranges(world: &World, network: &Network) -> Vec<Cidr> {
+/// Returns the pools of a network that need a blackhole route because encryption is required. They cover the blocks
+/// whose owner this node does not know yet.
+pub(crate) fn blackholed_ranges(world: &World, network: &Network) -> Vec<Cidr> {
     network.ranges().filter(|_| world.networks.encryption() == Encryption::Required).collect()
 }
 
-/// The MTU of a network's pods; None without an uplink.
-pub fn pod_mtu(world: &World, network: &Network) -> Option<Mtu> {
-    let fixed = match network.mtu {
-        MtuChoice::Auto => None,
-        MtuChoice::Bytes(mtu) => Some(mtu),
-    };
-    let mtu = world.local.node().map(|own| fitting_mtu(world, &own, network, fixed))?;
-    // Under 1280 the kernel takes IPv6 off a link; the tunnel's packets are then fragmented instead.
-    Some(if world.ipam.carries(network, Family::Ipv6) { mtu.max(Mtu::IPV6_MIN) } else { mtu })
-}
-
-/// These paths, and the sleeve where packets are encrypted or others may pass them on.
-fn with_sleeve(paths: &[Path], is_encrypted: bool) -> Cow<'_, [Path]> {
-    let relay = paths.iter().position(|path| *path == Path::Relay);
-    if paths.contains(&Path::Sleeve) || relay.is_none() && !is_encrypted {
-        return Cow::Borrowed(paths);
-    }
-    let mut all = paths.to_vec();
-    all.insert(relay.unwrap_or(paths.len()), Path::Sleeve);
-    Cow::Owned(all)
-}
-
-/// The pool of a network that an address is in.
-pub(crate) fn pool_over(network: &Network, address: IpAddr) -> Option<Cidr> {
+/// Returns the network's pool that contains an address.
+pub(crate) fn pool_containing(network: &Network, address: IpAddr) -> Option<Cidr> {
     network.ranges().find(|pool| pool.contains(address))
 }

@@ -20,7 +20,7 @@ pub struct Peers {
     /// Packet loss and MTU limits that probes or the sleeve have detected.
     path_states: BTreeMap<(NodeId, Path), PathState>,
     /// The state of encryption with each peer.
-    seals: BTreeMap<NodeId, Seal>,
+    encryption_states: BTreeMap<NodeId, Seal>,
 }
 
 impl Peers {
@@ -30,7 +30,7 @@ impl Peers {
             nodes: BTreeMap::new(),
             by_public_address: BTreeMap::new(),
             path_states: BTreeMap::new(),
-            seals: BTreeMap::new(),
+            encryption_states: BTreeMap::new(),
         }
     }
 
@@ -85,13 +85,13 @@ impl Peers {
         self.silent().take(Node::MAX_UNREACHABLE).collect()
     }
 
-    pub(crate) fn seal(&self, peer: &NodeId) -> Option<&Seal> {
-        self.seals.get(peer)
+    pub(crate) fn encryption_state(&self, peer: &NodeId) -> Option<&Seal> {
+        self.encryption_states.get(peer)
     }
 
     /// Returns the peers for which the tunnel has reported a state of encryption.
-    pub(crate) fn with_seal(&self) -> impl Iterator<Item = &Node> {
-        self.seals.keys().filter_map(|peer| self.get(peer))
+    pub(crate) fn with_encryption_state(&self) -> impl Iterator<Item = &Node> {
+        self.encryption_states.keys().filter_map(|peer| self.get(peer))
     }
 
     /// Stores or removes a node. Returns its previous entry.
@@ -124,13 +124,13 @@ impl Peers {
     }
 
     /// Returns true if the state changed.
-    pub(crate) fn set_seal(&mut self, peer: NodeId, seal: Option<Seal>) -> bool {
-        put(&mut self.seals, peer, seal)
+    pub(crate) fn set_encryption_state(&mut self, peer: NodeId, state: Option<Seal>) -> bool {
+        put(&mut self.encryption_states, peer, state)
     }
 
     /// Forgets the path and encryption state of a removed node. Returns the records that clear its faults from the journal.
     pub(crate) fn forget_paths(&mut self, peer: NodeId) -> Vec<Record> {
-        self.seals.remove(&peer);
+        self.encryption_states.remove(&peer);
         let paths = (peer, Path::Direct)..=(peer, Path::Relay);
         let removed = self.path_states.extract_if(paths, |_, _| true);
         removed.map(|((peer, path), _)| Record::PathFault(peer, path, None)).collect()

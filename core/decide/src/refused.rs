@@ -9,141 +9,107 @@ use thiserror::Error;
 
 use crate::NoFreeBlock;
 
-/// Why a pod cannot be attached.
+/// The reason why a pod cannot be attached to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refused {
-    /// There may be pods with addresses that nobody has told of.
+    /// The initial sync is incomplete, so the agent may not know yet which addresses are in use.
     #[error("the initial sync with the store is not complete yet")]
     NotInSync,
-    /// No such network.
     #[error(
         "there is no ClusterNetwork {0:?}; write one and apply it: tartan apply -f FILE, or in Kubernetes kubectl apply -f FILE"
     )]
     NoNetwork(NetworkName),
-    /// A Docker network of a range that no pods have addresses from.
-    #[error("{subnet} is no pool of a ClusterNetwork; {}", named_pool(subnets))]
+    /// The subnet of a Docker network is not a pool of any ClusterNetwork.
+    #[error("{subnet} is no pool of a ClusterNetwork; {}", subnet_advice(subnets))]
     NoSubnet {
-        /// The range.
         subnet: Cidr,
-        /// The ranges that it could have.
+        /// The subnets that the Docker network could use instead.
         subnets: Vec<Cidr>,
     },
-    /// The network cannot be served here.
+    /// This node does not serve the network, because of a conflict.
     #[error("network {network}: {reason}")]
-    NotServed {
-        /// The network.
-        network: NetworkName,
-        /// Why.
-        reason: crate::Conflict,
-    },
-    /// No interface to the other nodes.
+    NotServed { network: NetworkName, reason: crate::Conflict },
     #[error("this node has no uplink yet: {0}")]
     NoUplink(#[source] NoUplink),
-    /// No block with a free address.
+    /// None of this node's blocks has a free address.
     #[error(
         "this node holds no block of network {network} with a free {family} address{}",
-        outlook(reason.as_ref())
+        no_address_suffix(reason.as_ref())
     )]
     NoAddress {
-        /// The network.
         network: NetworkName,
-        /// The family.
         family: Family,
-        /// Why it gets none either.
+        /// The reason why the node cannot claim another block, or `None` if it can.
         reason: Option<NoFreeBlock>,
     },
-    /// No pool is for the pod.
+    /// No IPPool selects both the pod's namespace and this node.
     #[error(
         "no IPPool of network {network} is for pods of namespace {namespace} on this node; apply one that \
          is, or change the selectors of one"
     )]
-    NoPodPool {
-        /// The network.
-        network: NetworkName,
-        /// The pod's namespace.
-        namespace: Name,
-    },
-    /// An annotation names a pool that is not there.
+    NoPodPool { network: NetworkName, namespace: Name },
+    /// An annotation names a pool that does not exist or is disabled.
     #[error(
         "an annotation asks for {family} pool {pool:?}, but network {network} has none of this name or range \
          that is not disabled; correct the annotation, or apply the IPPool"
     )]
     UnknownPool {
-        /// What is written.
+        /// The pool's name or range, as written in the annotation.
         pool: String,
-        /// The network.
         network: NetworkName,
-        /// The family.
         family: Family,
     },
-    /// An annotation with something else than an address.
+    /// The `ipAddrs` annotation contains an invalid IP address.
     #[error("annotation ipAddrs has {0:?}, which is no IP address; write a list such as [\"10.0.0.9\"]")]
     BadAddress(String),
-    /// An address is asked for that the network has no pool for.
+    /// The network has no pool of the requested address's family.
     #[error("{address} is requested, but network {network} has no {} pool; omit it", Family::of(*address))]
-    NoPool {
-        /// The address.
-        address: IpAddr,
-        /// The network.
-        network: NetworkName,
-    },
-    /// Two addresses of a family are asked for.
+    NoPool { address: IpAddr, network: NetworkName },
+    /// Two addresses of the same family were requested.
     #[error("{0} and {1} are requested, but an interface has one address of a family; remove one")]
     TwoAddresses(IpAddr, IpAddr),
-    /// An address is asked for that this node may not give.
+    /// The requested address is outside this node's blocks and cannot be borrowed.
     #[error(
         "{address} is requested, but is in no block of network {network} that this node holds; it holds {}: \
          request an address of these, or none",
         list(held)
     )]
     NotHeld {
-        /// The address.
         address: IpAddr,
-        /// The network.
         network: NetworkName,
-        /// This node's blocks of that family.
+        /// This node's usable blocks of the same family.
         held: Vec<Cidr>,
     },
-    /// An address is asked for that another node has to lend first.
+    /// The requested address belongs to another node, which has not lent it yet.
     #[error(
         "{address} is in a block of {}, which has not lent it: it is in use there, or the node does not answer",
         owner.as_ref().map_or("another node".into(), |owner| format!("node {owner}"))
     )]
     NotLent {
-        /// The address.
         address: IpAddr,
-        /// The name or id of the block's owner, if that is known.
+        /// The name or ID of the node that owns the block, if known.
         owner: Option<String>,
     },
-    /// An address is asked for that this node has lent to another one.
+    /// This node has lent the requested address to another node.
     #[error("{0} is lent to another node; it is free once its pod there is gone")]
     Lent(IpAddr),
-    /// An address is asked for that cannot be given.
+    /// The requested address is in use, or is not assignable to a pod.
     #[error("the requested address is not free: {0}")]
     NotFree(#[source] IpamError),
-    /// The pod's labels are not known, by which policies select it, or what decides about its addresses.
+    /// The Pod or Namespace object has not arrived yet. Policies and address selection depend on these objects.
     #[error(
         "the cluster has not reported this Pod and its Namespace yet, which decide about policies and addresses"
     )]
     PodNotReported,
-    /// Another pod has a port of the node.
+    /// Another pod already uses a requested host port.
     #[error("{port} of this node leads to pod {pod}; delete that pod or choose another port")]
-    HostPortTaken {
-        /// The port.
-        port: HostPort,
-        /// The pod that has it.
-        pod: PodName,
-    },
-    /// The interface exists.
+    HostPortTaken { port: HostPort, pod: PodName },
     #[error("container {} has interface {} already; delete it first", key.container, key.interface)]
-    Exists {
-        /// The interface.
-        key: AttachmentKey,
-    },
+    Exists { key: AttachmentKey },
 }
 
 impl Refused {
-    /// Whether waiting may help, once the store has told all it knows.
+    /// Returns true if the same request may succeed later. Meaningful only after the initial sync with the store.
     pub fn is_temporary(&self) -> bool {
         match self {
             Refused::NotInSync
@@ -168,12 +134,13 @@ impl Refused {
     }
 }
 
-fn outlook(reason: Option<&NoFreeBlock>) -> String {
+/// Returns the end of the [`Refused::NoAddress`] message.
+fn no_address_suffix(reason: Option<&NoFreeBlock>) -> String {
     reason.map_or_else(|| " yet".into(), |reason| format!(", and gets no other: {reason}"))
 }
 
-/// What to do about a Docker network of another range.
-fn named_pool(subnets: &[Cidr]) -> String {
+/// Returns the advice in the [`Refused::NoSubnet`] message.
+fn subnet_advice(subnets: &[Cidr]) -> String {
     match subnets {
         [] => "apply a ClusterNetwork named default with an IPv4 pool first: tartan init".into(),
         _ => format!("name the network's pool: {}", network_command(subnets)),

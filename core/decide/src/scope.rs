@@ -6,30 +6,30 @@ use std::net::IpAddr;
 use tartan_model::{AttachmentKey, Name, NetworkName, NodeId};
 use tartan_policy::{IdentityId, PeerSetId};
 
-/// What is decided at once, and what a row belongs to.
+/// A part of the desired state that is decided as a unit. Every row (kernel object) belongs to a scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Scope {
-    /// The node itself: its settings and what it publishes.
+    /// The local node: its kernel settings and its entry in the store.
     Node,
     /// A network on this node: its devices, blocks and bridge.
     Network(NetworkName),
-    /// Another node.
+    /// The routes to another node.
     Peer(NodeId),
     /// A pod's interface on this node.
     Endpoint(AttachmentKey),
-    /// What policies are enforced by.
+    /// The parts of policy enforcement that all endpoints share.
     Policy,
-    /// A host endpoint of this node.
+    /// A Calico HostEndpoint of this node.
     HostEndpoint(Name),
-    /// Addresses that several rules name together.
+    /// A set of addresses that several policy rules share.
     AddressSet(u64),
-    /// Other ends that policies tell apart by their address.
+    /// A peer set: a set of addresses that policy rules match as the other end of a connection.
     PeerSet(PeerSetId),
-    /// An address among these.
+    /// One address in a peer set.
     PeerSetEntry(PeerSetId, IpAddr),
-    /// Pods that policies do not tell apart.
+    /// An identity: a group of pods that all policies treat alike.
     Identity(IdentityId),
-    /// A pod of another node, by its address.
+    /// A pod on another node, identified by its address.
     RemotePod(IpAddr),
 }
 

@@ -1,7 +1,8 @@
-//! One Ethernet segment over all nodes: who has which MAC and IP address, as the nodes publish it.
+//! The segment: a bridged network that forms one Ethernet segment across all nodes. This module finds the node behind
+//! each MAC and IP address, based on the interfaces that nodes publish.
 //!
-//! Of several interfaces with one address the one that was added last has it, then the one of the greater node id. On this node its
-//! own pods have theirs in any case: no record of others takes an address away from them.
+//! If several interfaces claim one address, the most recently added one wins, and the higher node ID breaks a tie. A
+//! local pod always wins on its own node, so another node's entry cannot take its address away.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,23 +14,23 @@ use tartan_paths::{PathSelection, vxlan_device};
 
 use crate::{Condition, PeerStations, Phase, Scope, SegmentChoice, World, paths};
 
-/// The first generation of agents that evaluate broadcast and multicast by the egress policies of remote senders.
+/// The first agent generation (`Node::knows`) that applies a remote sender's egress policies to broadcast and
+/// multicast.
 pub(crate) const EVALUATES_STRAYS: u32 = 3;
 
-/// A MAC address in the segment.
+/// A MAC address in the segment, and its location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Station<'a> {
-    /// The address.
     pub mac: Mac,
-    /// The node that it is reached at.
+    /// The node behind which the address is reached.
     pub node: NodeId,
-    /// The pod that has it; None if it is the node's own.
+    /// The pod that has the address, or `None` if it is the node's own.
     pub pod: Option<&'a PodName>,
-    /// When the pod was added, in milliseconds since 1970; 0 for a node.
+    /// The Unix time in milliseconds at which the pod was added, or 0 for a node.
     pub since_ms: u64,
 }
 
-/// The MAC addresses in the segment, those of nodes first, then those of pods.
+/// Returns all MAC addresses in the segment: first the nodes, then the pods.
 pub fn stations(world: &World) -> impl Iterator<Item = Station<'_>> {
     let segment = world.networks.segment(&world.local).map(|network| &network.name);
     let nodes =
@@ -55,24 +56,26 @@ pub fn stations(world: &World) -> impl Iterator<Item = Station<'_>> {
     nodes.chain(own).chain(others)
 }
 
+/// Returns the scopes of the local interfaces that have any of these addresses.
 pub(crate) fn own_endpoints_with(world: &World, addresses: &BTreeSet<IpAddr>) -> Vec<Scope> {
     let has_one = |endpoint: &Endpoint| endpoint.addresses.iter().any(|address| addresses.contains(address));
     let endpoints = world.workloads.interfaces().filter(|endpoint| has_one(endpoint));
     endpoints.map(|endpoint| Scope::Endpoint(endpoint.key.clone())).collect()
 }
 
-/// Own pods with an address that a pod on another node has, too.
-pub(crate) fn twins_on(world: &World, node: &NodeId) -> Vec<Scope> {
+/// Returns the scopes of the local interfaces that share an address with a pod on the given node.
+pub(crate) fn duplicates_on(world: &World, node: &NodeId) -> Vec<Scope> {
     let published = world.workloads.published_by(node).map(|(_, published)| published);
     let in_segment = published.filter(|published| published.mac.is_some());
     let addresses: BTreeSet<IpAddr> = in_segment.flat_map(|it| &it.addresses).copied().collect();
     if addresses.is_empty() { Vec::new() } else { own_endpoints_with(world, &addresses) }
 }
 
-/// A pod on another node with an address of this one. A pod that has just moved has the same name and MAC address there.
+/// Returns a condition if a pod on another node has one of this interface's addresses. An entry with the same pod name
+/// and MAC address is not a duplicate: it is the same pod, which has just moved.
 pub(crate) fn address_in_use_twice(world: &World, endpoint: &Endpoint) -> Option<Condition> {
     let network = world.networks.segment(&world.local).filter(|network| network.name == endpoint.network)?;
-    let twin = |address: &IpAddr| {
+    let duplicate = |address: &IpAddr| {
         let nodes = world.workloads.claims().of_address(*address).map(|(node, _)| node);
         nodes.filter(|node| *node != world.local.id()).find_map(|node| {
             let mut published = world.workloads.published_by(&node).map(|(_, published)| published);
@@ -85,14 +88,14 @@ pub(crate) fn address_in_use_twice(world: &World, endpoint: &Endpoint) -> Option
                 pod: endpoint.pod.clone(),
                 node: world.local.name().clone(),
                 other: other.pod.clone(),
-                holder: world.peers.name_of(&node),
+                other_node: world.peers.name_of(&node),
             })
         })
     };
-    endpoint.addresses.iter().find_map(twin)
+    endpoint.addresses.iter().find_map(duplicate)
 }
 
-/// A network's part in the segment, if it is one.
+/// Returns the segment settings of a network, or `None` if the network is not a segment.
 pub(crate) fn segment_choice(world: &World, network: &Network) -> Option<SegmentChoice> {
     let has_sleeve = world.local.sleeve().is_some() && paths::may_take_sleeve(world, network);
     network.is_segment().then(|| {
@@ -102,7 +105,7 @@ pub(crate) fn segment_choice(world: &World, network: &Network) -> Option<Segment
     })
 }
 
-/// What is reached at a peer in a network, if that is a segment.
+/// Returns the MAC and IP addresses behind a peer, or `None` if the network is not a segment.
 pub(crate) fn peer_stations(world: &World, network: &Network, peer: &NodeId) -> Option<PeerStations> {
     let bridge = world.networks.bridge_name(&network.name).filter(|_| network.is_segment())?;
     let own_mac = Mac::of_node(peer);
@@ -123,7 +126,8 @@ pub(crate) fn peer_stations(world: &World, network: &Network, peer: &NodeId) -> 
     Some(PeerStations { bridge, macs, addresses })
 }
 
-/// The way of a segment's frames to a peer. They all take one, whatever is in them.
+/// Selects the path for a segment's frames to a peer. All frames take the same path, regardless of their address
+/// family.
 pub(crate) fn segment_path(
     world: &World,
     network: &Network,
@@ -134,7 +138,8 @@ pub(crate) fn segment_path(
     Some(paths::select_path(world, network, (own, peer), traffic))
 }
 
-/// What a datapath of Open vSwitch has to do; None if no network has one, and as long as not all nodes are known.
+/// Returns the desired state of the Open vSwitch datapath, or `None` if no network uses one or the initial sync is not
+/// complete.
 pub fn datapath(world: &World) -> Option<DatapathSetup> {
     let network = world
         .networks
@@ -144,11 +149,12 @@ pub fn datapath(world: &World) -> Option<DatapathSetup> {
     let mut macs = world.workloads.claims().macs_by_node();
     let (mut stations, mut floods) = (BTreeMap::new(), BTreeSet::new());
     for peer in world.peers.iter() {
-        let Some(way) = segment_path(world, network, &own, peer) else { continue };
-        let taken = way.selected.filter(|path| path.path == Path::Vxlan);
-        let tried = || way.retried.into_iter().find(|path| path.path == Path::Vxlan);
+        let Some(selection) = segment_path(world, network, &own, peer) else { continue };
+        let taken = selection.selected.filter(|path| path.path == Path::Vxlan);
+        let tried = || selection.retried.into_iter().find(|path| path.path == Path::Vxlan);
         let Some(remote) = taken.or_else(tried).map(|path| path.underlay.remote) else { continue };
-        // Probes go there also while other frames take another path.
+        // The peer's own MAC address stays on VXLAN even if that path is not selected, so that probes can test the
+        // path.
         stations.insert(Mac::of_node(&peer.id), remote);
         if taken.is_some() {
             stations.extend(macs.remove(&peer.id).into_iter().flatten().map(|mac| (mac, remote)));
@@ -166,7 +172,7 @@ pub fn datapath(world: &World) -> Option<DatapathSetup> {
     })
 }
 
-/// The device that puts packets into VXLAN, on an underlay of this family. A datapath of Open vSwitch has one port for both.
+/// Returns the name of the VXLAN device for an underlay address family. Open vSwitch uses one device for both families.
 pub(crate) fn vxlan_port(vni: Vni, driver: VxlanDriver, underlay: Family) -> IfName {
     match driver {
         VxlanDriver::Kernel => vxlan_device(vni, underlay),
@@ -174,13 +180,13 @@ pub(crate) fn vxlan_port(vni: Vni, driver: VxlanDriver, underlay: Family) -> IfN
     }
 }
 
-/// The block of an address, whoever has it.
+/// Returns the block that contains an address, whether or not the block has an owner.
 pub(crate) fn block_at(network: &Network, address: IpAddr) -> Option<Cidr> {
     let pool = network.pools.iter().find(|pool| pool.cidr().contains(address))?;
     Cidr::containing(address, pool.block_size())
 }
 
-/// Whether a pod may have an address: that of the gateway and those of nodes are none.
+/// Returns true if a pod may use an address: it is in a pool, and is neither a block's node address nor its gateway.
 pub(crate) fn is_for_pods(network: &Network, address: IpAddr) -> bool {
     let is_of_node = |it: Cidr| [tartan_ipam::own_address(&it), tartan_ipam::gateway(&it)].contains(&address);
     block_at(network, address).is_some_and(|block| !is_of_node(block))

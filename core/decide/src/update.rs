@@ -1,4 +1,4 @@
-//! Facts: what comes in, and what learning one of them gives.
+//! The input of the World ([`Update`]) and the result of applying it ([`Effects`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,132 +21,133 @@ use tartan_paths::PathState;
 
 use crate::{AddressRequest, Loan, ReleasedAddress, Reservation, Scope, Seal};
 
-/// What a runtime tells of a container once that runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Description {
-    /// Its pod, whose name follows the container's.
-    pub pod: PodName,
-    /// Its labels; those that it was added with count before them.
-    pub labels: BTreeMap<String, String>,
-    /// Its other names.
-    pub names: Vec<Name>,
-}
-
-/// Something about the world; never about our own kernel rows.
+/// A change to the cluster, to this node or to its pods. Updates never describe the kernel objects that the agent
+/// manages.
+///
+/// Where a variant carries an optional object, `None` means that the object was deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Update {
-    /// The kernel keeps who made an address, so that one on a link of others can be told to be ours.
+    // The local node.
+    /// The kernel records which program added an IP address, so the agent can recognize its own addresses on any link.
     MarksAddresses,
-    /// The cluster reports all Namespaces, all Pods of this node, and none of others: an interface can wait for the Pod that it
-    /// belongs to, and what others have to know of a Pod is published with its interfaces.
-    ReportsOwnPods,
-    /// This node answers questions for containers' names.
-    ServesNames,
-    /// The cluster has nodes lend each other addresses: a pod can move to another node with its own.
-    LendsAddresses,
-    /// The cluster is a mesh whose agents gossip at this port.
-    GossipsAt(tartan_model::Port),
-    /// The labels that this node's configuration gives it.
-    OwnLabels(BTreeMap<String, String>),
-    /// The interface to the other nodes, or why there is none.
-    Uplink(Result<Uplink, NoUplink>),
-    /// The interface to the other nodes as an earlier agent knew it, from this node's own records.
-    LastUplink(Uplink),
-    /// The links besides the uplink that have routers which speak BGP.
-    RouterLinks(Vec<RouterLink>),
-    /// This node's end of the sleeve, or that its agent carries no packets itself.
-    Sleeve(Option<SleeveEnd>),
-    /// What is known of a path to another node beside what both publish.
-    PathState(NodeId, Path, PathState),
-    /// The nodes that do not answer this one in the sleeve, as the others shall know it ([`crate::World::unreachable_peers`]).
-    Unreachable(Vec<NodeId>),
-    /// How packets to another node are encrypted, or that nothing is known of that any more.
-    Seal(NodeId, Option<Seal>),
-    /// The ranges that the cluster gives this node's pods (`spec.podCIDRs` of a Kubernetes Node), or none. Where a pool of the
-    /// network `default` holds one, this node gets that range of it and no other.
-    PodCidrs(Vec<Cidr>),
-    /// A node in the store, or that it is gone.
-    Node(NodeId, Option<Node>),
-    /// A network in the store, or that it is gone.
-    Network(NetworkName, Option<Network>),
-    /// What a network in the store lets pods send to their own node, where that is kept beside it, or that nothing is.
-    EgressToNode(NetworkName, Option<EgressToNode>),
-    /// How packets of a network in the store get to other nodes, where that is kept beside it, or that nothing is.
-    Transport(NetworkName, Option<Transport>),
-    /// A NetworkPolicy in the store, or that it is gone.
-    Policy(PolicyName, Option<Arc<NetworkPolicy>>),
-    /// A Namespace in the store, or that it is gone.
-    Namespace(Name, Option<NamespaceObject>),
-    /// A Pod in the store, or that it is gone; the pod itself may go on.
-    Pod(PodName, Option<PodObject>),
-    /// The addresses that the cluster knows of a pod which runs on this node; none once it has ended.
-    Running(PodName, Vec<IpAddr>),
-    /// The labels of a ServiceAccount in the store, or that it is gone.
-    ServiceAccount(ServiceAccountName, Option<Labels>),
-    /// Another object that policies are made of in the store, or that it is gone.
-    PolicyObject(PolicyObjectKind, ObjectName, Option<Arc<PolicyObject>>),
-    /// The backends of a Service that rules name, or that they are not known any more.
-    ServiceBackends(ObjectName, Option<Vec<Backend>>),
-    /// Where the cluster's state is kept, and at port 53 the resolvers that find it.
-    StoreServers(BTreeSet<SocketAddr>),
-    /// An object of a kind that has no variant of its own here, or `None` if it was deleted.
-    Object(ObjectKey, Option<Arc<Object>>),
-    /// The addresses of Services that only nodes with an endpoint accept traffic for, and that this node has one of.
-    LocalServices(BTreeSet<IpAddr>),
-    /// What a node has published of a pod's interface, this node included, or that it has taken it away.
-    Endpoint(NodeId, AttachmentKey, Option<PublishedEndpoint>),
-    /// All that another node has published of its pods' interfaces.
-    Endpoints(NodeId, BTreeMap<AttachmentKey, PublishedEndpoint>),
-    /// Who owns a block, or that nobody does.
-    Block(NetworkName, Cidr, Option<NodeId>),
-    /// Another node was quicker to claim a block.
-    ClaimLost(NetworkName),
-    /// An own block is on its way back to the store.
-    Returning(NetworkName, Cidr),
-    /// The store has the block back. Another node may have been told to have it before this is learned.
-    Returned(NetworkName, Cidr),
-    /// The store did not take the block back: it is another's already.
-    NotReturned(NetworkName, Cidr),
-    /// A block that was this node's before a restart, from this node's own records.
-    Held(NetworkName, Cidr),
-    /// Another node wants an address of this one, or has it already. It is lent if nobody else has it ([`crate::World::is_lent`]).
-    Lend(Loan),
-    /// A lent address is free again.
-    Unlend(Loan),
-    /// Another node has lent an address to this one.
-    Borrowed(Loan),
-    /// This node has left the cluster: no block of before is its own any more.
-    Left,
-    /// The store has told all it knows.
+    /// The initial sync with the store is complete.
     InSync,
-    /// A pod's interface of before a restart, from this node's own records.
-    Restored(Endpoint),
-    /// An address that was released before a restart, from this node's own records; the oldest first.
-    Released(NetworkName, Cidr, IpAddr),
-    /// A released address has rested long enough.
-    Rested(ReleasedAddress),
-    /// The number of a network's bridge, from this node's own records.
+    /// The cluster keeps its state in a gossip mesh that uses this port.
+    GossipsAt(tartan_model::Port),
+    /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
+    StoreServers(BTreeSet<SocketAddr>),
+    /// The labels from this node's configuration.
+    OwnLabels(BTreeMap<String, String>),
+    /// The interface that leads to other nodes, or the reason why there is none.
+    Uplink(Result<Uplink, NoUplink>),
+    /// The uplink from before a restart, restored from the journal.
+    LastUplink(Uplink),
+    /// The links other than the uplink on which BGP routers are reached.
+    RouterLinks(Vec<RouterLink>),
+    /// This node's end of the sleeve (the userspace tunnel), or `None` if the agent does not run one.
+    Sleeve(Option<SleeveEnd>),
+    /// The peers to publish as unreachable through the sleeve. See [`crate::Peers::unreachable`].
+    Unreachable(Vec<NodeId>),
+    /// The ranges that Kubernetes assigned to this node (`spec.podCIDRs`). If a pool of the network `default` contains
+    /// such a range, this node gets that range and no other block from the pool.
+    PodCidrs(Vec<Cidr>),
+    /// The addresses of Services that have an endpoint on this node and accept traffic only on nodes that have one.
+    LocalServices(BTreeSet<IpAddr>),
+
+    // Other nodes, networks, and the objects that configure them.
+    Node(NodeId, Option<Node>),
+    /// The measured state of a path to a peer: its packet loss and its MTU.
+    PathState(NodeId, Path, PathState),
+    /// The state of encryption with a peer, or `None` if the tunnel has no state for the peer any more.
+    Seal(NodeId, Option<Seal>),
+    Network(NetworkName, Option<Network>),
+    /// A network's `spec.egressToNode` setting, from a store that keeps it under a separate key.
+    EgressToNode(NetworkName, Option<EgressToNode>),
+    /// A network's path and encryption settings, from a store that keeps them under a separate key.
+    Transport(NetworkName, Option<Transport>),
+    /// The number in the name of a network's bridge, restored from the journal.
     Bridge(NetworkName, u32),
-    /// The number of an epoch that connections were judged in, from this node's own records.
+    /// An object of a kind that has no variant of its own.
+    Object(ObjectKey, Option<Arc<Object>>),
+
+    // Policy.
+    Policy(PolicyName, Option<Arc<NetworkPolicy>>),
+    /// A policy-related object other than a Kubernetes NetworkPolicy, such as a Tier or a HostEndpoint.
+    PolicyObject(PolicyObjectKind, ObjectName, Option<Arc<PolicyObject>>),
+    /// The backends of a Service that policy rules refer to, or `None` if they are no longer known.
+    ServiceBackends(ObjectName, Option<Vec<Backend>>),
+    /// A policy epoch from before a restart, restored from the journal. See [`Record::Epoch`].
     Epoch(u64),
-    /// Whether this agent holds the socket in a pod by which the pod's proxy asks about calls, or another process; None if there is
-    /// none.
+    /// The owner of the socket through which a pod's proxy sends authorization requests: `Some(true)` for this agent,
+    /// `Some(false)` for another process, and `None` if there is no socket.
     Authorizer(AttachmentKey, Option<bool>),
-    /// All pods that wait for an address now.
+
+    // Pod objects, and the interfaces that nodes publish.
+    /// The cluster reports all Namespaces, but only the Pods of this node, as Kubernetes does. A new interface can
+    /// therefore wait for its Pod object, and the Pod's details that other nodes need are published with its
+    /// interfaces.
+    ReportsOwnPods,
+    /// This node runs the DNS server for container names.
+    ServesNames,
+    Namespace(Name, Option<NamespaceObject>),
+    /// A Pod object. The pod itself may keep running after its object is deleted.
+    Pod(PodName, Option<PodObject>),
+    ServiceAccount(ServiceAccountName, Option<Labels>),
+    /// The addresses that Kubernetes reports for a pod that runs on this node. The list is empty once the pod has
+    /// ended.
+    Running(PodName, Vec<IpAddr>),
+    /// A pod interface that a node has published, or `None` if the node withdrew it. The node may be the local one.
+    Endpoint(NodeId, AttachmentKey, Option<PublishedEndpoint>),
+    /// Replaces all pod interfaces that another node has published.
+    Endpoints(NodeId, BTreeMap<AttachmentKey, PublishedEndpoint>),
+
+    // Blocks and addresses.
+    /// The owner of a block, or `None` if the block is free.
+    Block(NetworkName, Cidr, Option<NodeId>),
+    /// Another node claimed a block before this node did.
+    ClaimLost(NetworkName),
+    /// This node has asked the store to release one of its blocks.
+    Returning(NetworkName, Cidr),
+    /// The store has released the block. An update that assigns the block to another node may arrive before this one.
+    Returned(NetworkName, Cidr),
+    /// The store did not release the block, because it already belongs to another node.
+    NotReturned(NetworkName, Cidr),
+    /// A block that this node owned before a restart, restored from the journal.
+    Held(NetworkName, Cidr),
+    /// This node has left the cluster and gives up all its blocks.
+    Left,
+    /// An address that was released before a restart, restored from the journal. The oldest release is sent first.
+    Released(NetworkName, Cidr, IpAddr),
+    /// The cooldown of a released or reserved address has ended, so any pod may get the address.
+    Rested(ReleasedAddress),
+    /// Replaces the set of pods that wait for an address.
     Waiting(BTreeSet<AddressRequest>),
-    /// All reservations that wait for a block now.
+    /// Replaces the set of Docker address reservations that wait for a block or a borrowed address.
     Reserving(BTreeSet<Reservation>),
-    /// The runtime wants an interface for a pod.
+    /// Nodes lend each other addresses, so a pod can keep its address when it moves to another node.
+    LendsAddresses,
+    /// Another node requests one of this node's addresses, or already uses it. The address is lent unless it is in use.
+    /// See [`crate::Allocations::is_lent`].
+    Lend(Loan),
+    /// An address that this node lent to another node is free again.
+    Unlend(Loan),
+    /// Another node has lent an address to this node.
+    Borrowed(Loan),
+
+    // Interfaces on this node.
+    /// The container runtime requests an interface for a pod (CNI ADD).
     Attach(Attach),
-    /// All of a pod's interface is there, and the runtime is about to be told.
+    /// A pod's interface is completely set up, and the runtime is about to get its reply.
     Added(AttachmentKey),
-    /// What a runtime that asks without CNI tells of a container that runs.
+    /// A pod interface from before a restart, restored from the journal.
+    Restored(Endpoint),
+    /// Docker or podman has reported the names and labels of a running container.
     Described(AttachmentKey, Description),
-    /// Docker has moved a pod's interface into the container: where that is, and the interface's name there.
+    /// Docker has moved an interface into its container. Carries the network namespace and the interface's name there.
     Entered(AttachmentKey, NetnsPlace, IfName),
-    /// The runtime is done with a pod's interface.
+    /// The container runtime requests the removal of a pod's interface (CNI DEL).
     Detach(AttachmentKey),
-    /// The kernel has shut a leaving pod's interface, or it never came to be.
+    /// An interface that is being removed is down in the kernel, or was never created. Its addresses can be released.
     Shut(AttachmentKey),
 }
 
@@ -203,7 +204,7 @@ impl Update {
         }
     }
 
-    /// Returns the key of the object that this update changes or deletes, or `None` if it is not about an object.
+    /// Returns the key of the object that this update changes or deletes, or `None` for any other kind of update.
     pub fn object_key(&self) -> Option<ObjectKey> {
         match self {
             Update::Network(name, _) => Some(ObjectKey::network(name)),
@@ -220,47 +221,54 @@ impl Update {
     }
 }
 
-/// What the runtime wants for a pod, with the chance that its choices need.
+/// A runtime's request for a pod interface. The caller supplies the random values and the time, so that applying the
+/// request is deterministic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attach {
-    /// The runtime's name for it.
+    /// The container ID and interface name by which the runtime identifies the interface.
     pub key: AttachmentKey,
-    /// The pod.
     pub pod: PodName,
-    /// The network.
     pub network: NetworkName,
-    /// What the runtime calls the network.
+    /// The network's name in the runtime's CNI configuration list.
     pub list: Option<ListName>,
-    /// The addresses that it shall have; others are chosen.
+    /// Explicitly requested addresses. Addresses of the remaining families are allocated automatically.
     pub ips: Vec<IpAddr>,
-    /// The families of which the pod has a default route already.
+    /// The address families for which the pod already has a default route.
     pub default_routes: BTreeSet<Family>,
-    /// Where the pod's namespace is.
     pub netns: NetnsPlace,
-    /// The pod's labels.
     pub labels: BTreeMap<String, String>,
-    /// The name of the host's end: never used before.
+    /// A newly generated name for the host end of the veth pair.
     pub link: IfName,
-    /// The pod's MAC address: never used before.
+    /// A newly generated MAC address for the pod.
     pub mac: Mac,
-    /// The time now, in milliseconds since 1970: of two nodes that say they have an address the later one has it.
+    /// The current Unix time in milliseconds. If two nodes claim the same address in a segment, the later claim wins.
     pub since_ms: u64,
-    /// The pod's uid in Kubernetes.
+    /// The pod's UID in Kubernetes.
     pub uid: Option<String>,
-    /// Ports of the node that lead to it.
+    /// The node's ports to forward to the pod.
     pub host_ports: Vec<HostPort>,
-    /// Limits of its traffic.
     pub bandwidth: Bandwidth,
-    /// Its container, if the runtime asks without CNI.
+    /// Set if the request comes from Docker or podman rather than through CNI.
     pub container: Option<Container>,
 }
 
-/// What learning a fact gives.
+/// The details that Docker or podman report about a container after it has started.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Description {
+    /// The pod that represents the container. Its name is derived from the container's name.
+    pub pod: PodName,
+    /// The container's labels. Labels that it was added with take precedence.
+    pub labels: BTreeMap<String, String>,
+    /// Additional DNS names of the container.
+    pub names: Vec<Name>,
+}
+
+/// The result of applying an update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Effects {
-    /// What has to be decided anew.
+    /// The scopes that must be decided again.
     pub dirty: BTreeSet<Scope>,
-    /// Choices made, to be durable before any row uses them.
+    /// Choices that must be written to the journal before any kernel object depends on them.
     pub records: Vec<Record>,
 }
 
@@ -273,35 +281,35 @@ impl Effects {
     }
 }
 
-/// Has these scopes decided again; there is nothing to record.
+/// Returns effects that mark these scopes as dirty and record nothing.
 pub(crate) fn dirty(scopes: impl IntoIterator<Item = Scope>) -> Effects {
     Effects { dirty: scopes.into_iter().collect(), records: Vec::new() }
 }
 
-/// A choice to be kept in this node's own records.
+/// A change to the journal, the agent's local database that survives a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
-    /// A pod's interface that the runtime does not know of yet: what is found like this after a restart was never
-    /// answered, and is taken back.
+    /// An interface for which the runtime has no reply yet. If a restarted agent finds this record, the request was
+    /// never answered, and the agent removes the interface.
     Adding(Endpoint),
-    /// A pod's interface.
+    /// An interface that is completely set up.
     Endpoint(Endpoint),
-    /// A pod's interface is gone.
+    /// An interface was removed.
     EndpointGone(AttachmentKey),
-    /// An address was released just now.
+    /// An address was released. The order of these records decides which address is reused first.
     Released(NetworkName, Cidr, IpAddr),
-    /// An address was released so long ago that it need not be remembered.
+    /// An address was released so long ago that its release no longer needs to be remembered.
     Forgotten(NetworkName, Cidr, IpAddr),
-    /// The number of a network's bridge.
+    /// The number in the name of a network's bridge.
     Bridge(NetworkName, u32),
-    /// The number of the epoch that connections are judged in from now on.
+    /// The new policy epoch. Accepted connections are marked with the epoch, and are evaluated again when it changes.
     Epoch(u64),
-    /// The interface to the other nodes.
     Uplink(Uplink),
-    /// A block is this node's.
+    /// This node owns a block.
     Held(NetworkName, Cidr),
-    /// It was given back, or is another node's.
+    /// This node has returned a block, or lost it to another node.
     HeldNoMore(NetworkName, Cidr),
-    /// Which packets to a peer the kernel's path loses; None if it is none, or the peer is gone.
+    /// The packet loss detected on a kernel path (direct or VXLAN) to a peer. `None` if the path has recovered or the
+    /// peer was removed.
     PathFault(NodeId, Path, Option<PathFault>),
 }

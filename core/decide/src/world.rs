@@ -13,8 +13,9 @@ use crate::{
 
 /// The agent's knowledge, divided into parts with private fields.
 ///
-/// Decisions depend only on the current contents, never on the order of the updates that led to them. The exceptions are choices
-/// that have to be remembered, such as a pod's address, and these are returned as [`Record`]s for the journal.
+/// Decisions depend only on the current contents, never on the order of the updates that led to them. The exceptions
+/// are choices that have to be remembered, such as a pod's address, and these are returned as [`crate::Record`]s for
+/// the journal.
 #[derive(Debug, Clone)]
 pub struct World {
     pub local: LocalNode,
@@ -53,12 +54,14 @@ impl World {
         self.update_policy(PolicyState::finish_batch)
     }
 
-    /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until [`Update::Rested`].
-    /// Returns the reservation, and the address with the prefix length that the container's interface will have.
+    /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until
+    /// [`Update::Rested`] ends the reservation. Returns the reservation, and the address with the prefix length that
+    /// the container's interface will have.
     ///
     /// # Errors
-    /// Fails if this node has no such address. After [`Refused::NoAddress`] without a reason, or [`Refused::NotLent`], the
-    /// caller sends [`Update::Reserving`], and the node then claims a block or borrows the address.
+    /// Fails if this node has no such address available. After [`Refused::NoAddress`] without a reason, or
+    /// [`Refused::NotLent`], the caller sends [`Update::Reserving`], and the node then claims a block or borrows the
+    /// address.
     pub fn reserve(
         &mut self,
         wanted: &Reservation,
@@ -66,7 +69,8 @@ impl World {
         apply::reserve(self, wanted)
     }
 
-    /// Returns and clears the changes that invalidate cached answers to proxies.
+    /// Returns and clears the changes that invalidate the agent's cached answers to authorization requests from
+    /// proxies.
     pub fn take_touched(&mut self) -> CacheInvalidation {
         self.policy.take_touched()
     }

@@ -101,7 +101,7 @@ fn update_segment(world: &mut World, id: NodeId, old: Option<&Node>, new: Option
     if world.networks.segment(&world.local).is_some() {
         scopes.extend(pods::update_claimants(world, &BTreeSet::from([Mac::of_node(&id)]), &BTreeSet::new()));
         // The condition about a duplicate address names the other node.
-        scopes.extend(segment::twins_on(world, &id));
+        scopes.extend(segment::duplicates_on(world, &id));
     }
     if old.into_iter().chain(new).any(|node| node.knows < KNOWN_KINDS) {
         let segments = world.networks.iter().filter(|network| network.is_segment());
@@ -132,12 +132,12 @@ pub(super) fn set_object(world: &mut World, key: ObjectKey, object: Option<Arc<O
             // This node's labels decide which IPPools it may use.
             if name == world.local.name().as_str() { effects.and(recompose_networks(world)) } else { effects }
         }
-        // Any decision may read the object. An arm of its own makes a kind cheaper to update.
+        // Any decision may depend on the object. Add a match arm for a kind to make its updates cheaper.
         _ => dirty(world.scopes()),
     }
 }
 
-/// The agent reconfigures its BGP speaker whenever the node's scope is decided again.
+/// Marks the node's scope as dirty, which makes the agent reconfigure its BGP speaker.
 pub(super) fn bgp_changed(world: &mut World) -> Effects {
     // The failsafe rules include the BGP ports while BGP is in use.
     invalidate_local_hosts(world);

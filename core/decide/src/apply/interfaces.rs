@@ -8,7 +8,7 @@ use tartan_objects::network::Network;
 
 use super::pods::update_claimants;
 use super::{address_scopes, has_other_network};
-use crate::containers::is_first_of_podman;
+use crate::containers::is_podman_primary;
 use crate::ipam::request;
 use crate::ipam::state::AllocationInputs;
 use crate::update::dirty;
@@ -150,13 +150,16 @@ fn changed(world: &mut World, key: &AttachmentKey) -> Effects {
     dirty(scopes)
 }
 
-/// Whether an interface gets the default route and the ports of the node even if others of its container have them.
+/// Returns true if a new interface takes over the default route and the host ports from its container's other
+/// interfaces.
 fn becomes_primary(world: &World, attach: &Attach) -> bool {
-    let is_again = || world.workloads.siblings(&attach.key).any(|other| other.network == attach.network);
-    is_first_of_podman(&attach.key, attach.container.as_ref()) == Some(true) && !is_again()
+    let has_same_network =
+        || world.workloads.siblings(&attach.key).any(|other| other.network == attach.network);
+    is_podman_primary(&attach.key, attach.container.as_ref()) == Some(true) && !has_same_network()
 }
 
-/// Ports of the node lead to a container's first interface. Runtimes ask for them with each.
+/// Removes the host ports that another interface of the container already has. Runtimes request the ports with every
+/// interface, but they are forwarded only to the first one.
 fn drop_sibling_host_ports(world: &World, attach: &mut Attach) {
     let Attach { key, host_ports, .. } = attach;
     for other in world.workloads.siblings(key) {
@@ -164,7 +167,8 @@ fn drop_sibling_host_ports(world: &World, attach: &mut Attach) {
     }
 }
 
-/// A port has one pod, also while that one is on its way out: the kernel may still send it packets.
+/// Checks that no other container uses the requested host ports. A pod that is being removed still counts, because the
+/// kernel may still forward packets to it.
 fn check_host_ports(world: &World, attach: &Attach) -> Result<(), Refused> {
     let others = world.workloads.interfaces();
     let others = others.filter(|other| other.key.container != attach.key.container);
@@ -176,29 +180,30 @@ fn check_host_ports(world: &World, attach: &Attach) -> Result<(), Refused> {
     }
 }
 
-/// Everything, where the pod has no default route yet; a further interface leads to its network's pools only, and
-/// to nothing that another interface in the same network leads to. A container of Docker may also be in a network of Docker's
-/// own, which then has the default route, and one of podman may get its `eth0` later: then its first interface leads to the
-/// pools, too.
+/// Returns the destinations that a new interface routes through its gateway.
+///
+/// The interface gets the default route if the pod has none yet. Otherwise it gets routes to its network's pools,
+/// unless the container already has an interface in that network. It gets both if its default route may be overridden:
+/// by one of Docker's own networks, or by the `eth0` that a podman container gets later.
 fn choose_routes(world: &World, attach: &Attach, network: &Network, families: &[Family]) -> Vec<Cidr> {
-    let again = world.workloads.siblings(&attach.key).any(|other| other.network == attach.network);
-    let leads_everywhere = |family: &Family| {
+    let has_same_network = world.workloads.siblings(&attach.key).any(|other| other.network == attach.network);
+    let sibling_has_default = |family: &Family| {
         world.workloads.siblings(&attach.key).any(|other| other.routes.contains(&Cidr::everything(*family)))
     };
     let takes_over = becomes_primary(world, attach);
-    // Nobody can look into a namespace that is yet to be made.
+    // A namespace that does not exist yet cannot be inspected, so the container's known interfaces are checked instead.
     let has_default = |family: &Family| match attach.netns.is_unmade() {
-        true => leads_everywhere(family),
+        true => sibling_has_default(family),
         false => attach.default_routes.contains(family) && !takes_over,
     };
-    let is_behind =
-        attach.netns.is_unmade() || is_first_of_podman(&attach.key, attach.container.as_ref()) == Some(false);
+    let may_be_overridden =
+        attach.netns.is_unmade() || is_podman_primary(&attach.key, attach.container.as_ref()) == Some(false);
     let pools = |family: Family| {
-        network.ranges().filter(|pool| !again && pool.family() == family).collect::<Vec<_>>()
+        network.ranges().filter(|pool| !has_same_network && pool.family() == family).collect::<Vec<_>>()
     };
     let of = |family: &Family| {
         let default = (!has_default(family)).then(|| Cidr::everything(*family));
-        let needs_pools = default.is_none() || is_behind;
+        let needs_pools = default.is_none() || may_be_overridden;
         let pools = if needs_pools { pools(*family) } else { Vec::new() };
         default.into_iter().chain(pools)
     };

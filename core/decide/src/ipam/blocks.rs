@@ -1,4 +1,4 @@
-//! Blocks of addresses: who owns them, which one this node claims and returns, why it gets no more, and how much room they have.
+//! Decides which address blocks this node claims and returns, and explains why it cannot get another one.
 
 use std::collections::BTreeSet;
 
@@ -11,79 +11,79 @@ use crate::ipam::request;
 use crate::ipam::request::Candidates;
 use crate::{Claim, Condition, Decision, World};
 
-/// Why a node gets no further block.
+/// The reason why this node cannot claim another block.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NoFreeBlock {
-    /// None is left.
+    /// All blocks are owned or reserved.
     #[error(
         "{blocks} in all, {held} held by nodes, {reserved} reserved; add a pool, or one with smaller blocks (tartan ipam shows who has them)"
     )]
     Taken {
-        /// How many blocks the pools have that are open to the node.
+        /// The total number of blocks in the pools that this node may use.
         blocks: u128,
-        /// How many of them nodes have.
+        /// The number of blocks that nodes own.
         held: u128,
-        /// How many nobody has, and others may.
+        /// The number of blocks that have no owner but are not available to this node.
         reserved: u128,
     },
-    /// It has all that the cluster gives its pods.
+    /// This node already owns the whole range that Kubernetes assigned to it (`spec.podCIDRs`).
     #[error(
         "it has all of {0}, which the cluster gives it (podCIDRs of its Node); add a pool of another range"
     )]
-    Given(Cidr),
-    /// Pods have addresses of what the cluster gives it, from blocks that were claimed before.
+    PodCidrFull(Cidr),
+    /// The range that Kubernetes assigned to this node overlaps a block that was claimed earlier and is still in use.
     #[error(
-        "pods of node {holder} have addresses of {range}, which the cluster has given this node since (podCIDRs of its Node); restart those pods"
+        "pods of node {owner} have addresses of {range}, which the cluster has given this node since (podCIDRs of its Node); restart those pods"
     )]
-    GivenInUse {
-        /// What the cluster gives it.
+    PodCidrInUse {
+        /// The range from `spec.podCIDRs`.
         range: Cidr,
-        /// The name of the node with those pods, which may be this one, or its id.
-        holder: String,
+        /// The name or ID of the node that owns the overlapping block. It may be this node.
+        owner: String,
     },
-    /// No pool is for all pods of the node.
+    /// No pool is open to all pods of this node.
     #[error("each IPPool is disabled, for other nodes or for pods that ask for it; apply one for this node")]
-    Closed,
-    /// It has as many as it may.
+    NoEligiblePool,
+    /// This node has the maximum number of blocks.
     #[error("it has {0}, as many as maxBlocksPerHost of the IPAMConfiguration allows; raise that number")]
-    Most(usize),
-    /// Nodes get no blocks by themselves.
+    MaxBlocks(usize),
+    /// Automatic block allocation is disabled.
     #[error("autoAllocateBlocks of the IPAMConfiguration is false; set it to true")]
-    NotAllocated,
+    AutoAllocationDisabled,
 }
 
-/// How many blocks of a pool nodes may have.
+/// The number of blocks in a pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolBlocks {
-    /// The pool's network.
     pub network: NetworkName,
-    /// The range of the pool.
     pub pool: Cidr,
-    /// All from its first to its last one, those with a reservation among them.
+    /// The number of blocks from the pool's first to its last allocatable block, including reserved ones.
     pub blocks: u128,
-    /// Those that any node may still claim.
+    /// The number of blocks that any node may still claim.
     pub free: u128,
 }
 
-/// Whether pods of this family cannot be added for want of a block with a free address.
+/// Returns true if ordinary pods cannot get an address of this family, because this node has no block with a free one.
 pub(crate) fn needs_block(world: &World, network: &NetworkName, family: Family) -> bool {
     let network = world.networks.get(network).filter(|network| network.gives(family));
     network.is_some_and(|it| !request::has_room(world, it, family, &Candidates::for_all(it, family)))
 }
 
-/// Claims a block of a family, or says that there is none.
+/// Adds the next block to claim for an address family to the decision, or a condition if a block is needed but
+/// unavailable.
 pub(crate) fn decide_block(world: &World, network: &Network, family: Family, decision: &mut Decision) {
-    // Needed or not: whoever reserved it wants it there.
+    // Lost and reserved blocks are claimed even if no pod needs them yet.
     let own = || lost_block(world, network, family).or_else(|| reserved_block(world, network, family));
     let awaited = || world.local.in_sync().then(|| request::awaited_block(world, network, family)).flatten();
     let block = world.local.in_sync().then(own).flatten();
-    let block = block.or_else(|| block_for_all(world, network, family, &mut decision.conditions));
+    let block = block.or_else(|| block_for_ordinary_pods(world, network, family, &mut decision.conditions));
     let claim = |block| Claim { network: network.name.clone(), block };
     decision.claims.extend(block.or_else(awaited).map(claim));
 }
 
-/// The block to claim for pods that may have any address, if they need one; notes why there is none.
-fn block_for_all(
+/// Returns the block to claim if ordinary pods, which request no particular pool or address, need one. Adds a condition
+/// if the pools are exhausted or if this node has no block yet.
+fn block_for_ordinary_pods(
     world: &World,
     network: &Network,
     family: Family,
@@ -108,7 +108,7 @@ fn block_for_all(
     }
 }
 
-/// The block that this node should claim next for such an address.
+/// Returns the block that this node should claim next to get an address from these candidates.
 pub(crate) fn next_block(
     world: &World,
     network: &Network,
@@ -118,12 +118,12 @@ pub(crate) fn next_block(
     let name = &network.name;
     if let Some(rules) = world.networks.ipam_rules(name) {
         let held = world.ipam.usable_blocks(network, family).len();
-        let most = rules.max_blocks_per_host.filter(|most| *most > 0);
+        let limit = rules.max_blocks_per_host.filter(|limit| *limit > 0);
         if rules.auto_allocate_blocks == Some(false) {
-            return Err(NoFreeBlock::NotAllocated);
+            return Err(NoFreeBlock::AutoAllocationDisabled);
         }
-        if most.is_some_and(|most| held >= most as usize) {
-            return Err(NoFreeBlock::Most(held));
+        if limit.is_some_and(|limit| held >= limit as usize) {
+            return Err(NoFreeBlock::MaxBlocks(held));
         }
     }
     let pools = network.pools.iter().filter(|pool| candidates.include(&pool.cidr()));
@@ -144,19 +144,26 @@ pub(crate) fn next_block(
     block.ok_or_else(|| exhausted(world, &pools))
 }
 
+fn choose_block(world: &World, network: &NetworkName, pool: &Pool, taken: &BTreeSet<Cidr>) -> Option<Cidr> {
+    let attempt = world.ipam.lost_claims(network);
+    let [.., a, b, c, d, e, f, g, h] = *world.local.id().bytes();
+    tartan_ipam::choose_block(pool, taken, u64::from_be_bytes([a, b, c, d, e, f, g, h]), attempt)
+}
+
+/// Returns the reason why none of these pools has a block for this node.
 fn exhausted(world: &World, pools: &[&Pool]) -> NoFreeBlock {
     let taken = world.ipam.taken().copied().collect::<BTreeSet<Cidr>>();
     let counts: Vec<BlockCount> = pools.iter().map(|pool| tartan_ipam::count_blocks(pool, &taken)).collect();
     if counts.is_empty() {
-        return NoFreeBlock::Closed;
+        return NoFreeBlock::NoEligiblePool;
     }
     let is_given = |range: &&Cidr| pools.iter().all(|pool| pool.has_block(range));
     if let Some(range) = world.local.pod_cidrs().iter().find(is_given).copied() {
         let blocks = world.ipam.blocks().map(|(_, block, owner)| (block, owner));
         let mut others = blocks.filter(|held| *held != (&range, &world.local.id()));
         return match others.find(|(block, _)| block.overlaps(&range)) {
-            Some((_, owner)) => NoFreeBlock::GivenInUse { range, holder: world.peers.name_of(owner) },
-            None => NoFreeBlock::Given(range),
+            Some((_, owner)) => NoFreeBlock::PodCidrInUse { range, owner: world.peers.name_of(owner) },
+            None => NoFreeBlock::PodCidrFull(range),
         };
     }
     let blocks = counts.iter().map(|count| count.blocks).fold(0, u128::saturating_add);
@@ -164,8 +171,86 @@ fn exhausted(world: &World, pools: &[&Pool]) -> NoFreeBlock {
     NoFreeBlock::Taken { blocks, held, reserved: blocks - held }
 }
 
-/// Counts the blocks of each pool that pods of this node may have addresses from. Empty before the initial sync. Pools that the
-/// cluster itself cuts into ranges for its nodes are left out: only the cluster knows how many are left.
+/// Returns a block to claim again because its entry is missing, for example after the store was wiped. Blocks with
+/// addresses in use come first, then blocks that new pods could use.
+fn lost_block(world: &World, network: &Network, family: Family) -> Option<Cidr> {
+    let used = world.ipam.blocks_in_use(&network.name);
+    let is_useful = |block: &&Cidr| is_useful(world, network, block);
+    let own = world.ipam.held(&network.name);
+    // The block usually still has its owner. That lookup is fast, and avoids a scan of thousands of blocks for
+    // overlaps.
+
+    let taken = |block: &Cidr| {
+        world.ipam.owner(&network.name, block).is_some()
+            || world.ipam.taken().any(|other| other.overlaps(block))
+    };
+    used.chain(own.filter(is_useful)).copied().find(|block| block.family() == family && !taken(block))
+}
+
+/// Returns a block that is reserved for this node and has no owner yet.
+fn reserved_block(world: &World, network: &Network, family: Family) -> Option<Cidr> {
+    let mut pools = network.pools.iter().filter(|pool| pool.family() == family);
+    let taken = world.ipam.taken();
+    pools.find_map(|pool| tartan_ipam::reserved_block(pool, world.local.name(), taken.clone()))
+}
+
+/// Returns a condition for each block that is reserved for this node but is still owned by another node.
+pub(crate) fn reserved_elsewhere(world: &World, network: &Network) -> impl Iterator<Item = Condition> {
+    let own = network.pools.iter().flat_map(|pool| pool.reserved_for(world.local.name()));
+    let held = own.filter_map(|block| {
+        let owner = world.ipam.owner(&network.name, block).filter(|owner| *owner != world.local.id())?;
+        let (network, owner) = (network.name.clone(), world.peers.name_of(&owner));
+        Some(Condition::ReservedElsewhere { network, block: *block, owner })
+    });
+    held.collect::<Vec<_>>().into_iter()
+}
+
+/// Returns an empty block that this node can give back, because its other blocks still have room for half a block of
+/// pods. The margin keeps the node from claiming and returning a block whenever a single pod is added and removed.
+pub(crate) fn surplus(world: &World, network: &Network, family: Family) -> Option<Cidr> {
+    if !world.local.in_sync() {
+        return None;
+    }
+    let candidates = Candidates::for_all(network, family);
+    let mut blocks = world.ipam.usable_blocks(network, family);
+    blocks.retain(|block| candidates.include(block));
+    let used = |block: &Cidr| world.ipam.used(&network.name, block).unwrap_or(0) as u128;
+    let is_reserved = |block: &Cidr| network.pools.iter().any(|pool| pool.reserved(block).is_some());
+    let is_kept =
+        |block: &Cidr| used(block) > 0 || is_reserved(block) || request::is_awaited(world, network, block);
+    let empty = *blocks.iter().rev().find(|block| !is_kept(block))?;
+    let others = blocks.iter().filter(|block| **block != empty);
+    let room = others
+        .map(|block| world.ipam.room(&network.name, block, &world.networks))
+        .fold(0, u128::saturating_add);
+    (room >= world.ipam.room(&network.name, &empty, &world.networks).div_ceil(2).max(1)).then_some(empty)
+}
+
+/// Returns this node's empty blocks that are no longer useful, because the network has changed or was deleted (`None`).
+/// Returns nothing before the initial sync, when a missing network may just not have been reported yet.
+pub(crate) fn returns(
+    world: &World,
+    name: &NetworkName,
+    network: Option<&Network>,
+) -> Vec<(NetworkName, Cidr)> {
+    if !world.local.in_sync() {
+        return Vec::new();
+    }
+    let mine = world.ipam.blocks_of(name, &world.local.id());
+    let stale = mine.filter(|block| !network.is_some_and(|network| is_useful(world, network, block)));
+    let unused = stale.filter(|block| world.ipam.used(name, block).unwrap_or(0) == 0);
+    let held = unused.map(|block| (name.clone(), block));
+    held.filter(|held| !world.ipam.returning().contains(held)).collect()
+}
+
+/// Returns true if an empty block is worth keeping: its pool is open to all pods, or a waiting pod could use it.
+fn is_useful(world: &World, network: &Network, block: &Cidr) -> bool {
+    let mut pools = network.pools.iter().filter(|pool| pool.serves(block, world.local.name()));
+    pools.any(|pool| pool.access() == PoolAccess::All || request::is_awaited(world, network, block))
+}
+
+/// Counts the blocks of each pool that pods of this node may use. The result is empty before the initial sync. Pools
+/// that Kubernetes divides into `podCIDRs` are omitted, because only Kubernetes knows how many ranges are left.
 pub fn pool_blocks(world: &World) -> Vec<PoolBlocks> {
     let mut counts = Vec::new();
     if !world.local.in_sync() {
@@ -189,87 +274,4 @@ pub fn pool_blocks(world: &World) -> Vec<PoolBlocks> {
         }
     }
     counts
-}
-
-/// A block that is this node's and that nobody owns, as the store was wiped or somebody took the entry away: one that
-/// pods have addresses from, else one that pods may have addresses from.
-fn lost_block(world: &World, network: &Network, family: Family) -> Option<Cidr> {
-    let used = world.ipam.blocks_in_use(&network.name);
-    let is_useful = |block: &&Cidr| is_useful(world, network, block);
-    let own = world.ipam.held(&network.name);
-    // Mostly it is there as it was: among thousands the search is for others.
-
-    let taken = |block: &Cidr| {
-        world.ipam.owner(&network.name, block).is_some()
-            || world.ipam.taken().any(|other| other.overlaps(block))
-    };
-    used.chain(own.filter(is_useful)).copied().find(|block| block.family() == family && !taken(block))
-}
-
-/// A block that is reserved for this node and that nobody owns.
-fn reserved_block(world: &World, network: &Network, family: Family) -> Option<Cidr> {
-    let mut pools = network.pools.iter().filter(|pool| pool.family() == family);
-    let taken = world.ipam.taken();
-    pools.find_map(|pool| tartan_ipam::reserved_block(pool, world.local.name(), taken.clone()))
-}
-
-/// Blocks that are reserved for this node, and that another one still has.
-pub(crate) fn reserved_elsewhere(world: &World, network: &Network) -> impl Iterator<Item = Condition> {
-    let own = network.pools.iter().flat_map(|pool| pool.reserved_for(world.local.name()));
-    let held = own.filter_map(|block| {
-        let owner = world.ipam.owner(&network.name, block).filter(|owner| *owner != world.local.id())?;
-        let (network, holder) = (network.name.clone(), world.peers.name_of(&owner));
-        Some(Condition::ReservedElsewhere { network, block: *block, holder })
-    });
-    held.collect::<Vec<_>>().into_iter()
-}
-
-fn choose_block(world: &World, network: &NetworkName, pool: &Pool, taken: &BTreeSet<Cidr>) -> Option<Cidr> {
-    let attempt = world.ipam.lost_claims(network);
-    let [.., a, b, c, d, e, f, g, h] = *world.local.id().bytes();
-    tartan_ipam::choose_block(pool, taken, u64::from_be_bytes([a, b, c, d, e, f, g, h]), attempt)
-}
-
-/// An own block for any pods that nobody uses while the others have room for half a block of pods more. Half: who adds
-/// and removes one pod again and again must not claim and return a block each time.
-pub(crate) fn surplus(world: &World, network: &Network, family: Family) -> Option<Cidr> {
-    if !world.local.in_sync() {
-        return None;
-    }
-    let candidates = Candidates::for_all(network, family);
-    let mut blocks = world.ipam.usable_blocks(network, family);
-    blocks.retain(|block| candidates.include(block));
-    let used = |block: &Cidr| world.ipam.used(&network.name, block).unwrap_or(0) as u128;
-    let is_reserved = |block: &Cidr| network.pools.iter().any(|pool| pool.reserved(block).is_some());
-    let is_kept =
-        |block: &Cidr| used(block) > 0 || is_reserved(block) || request::is_awaited(world, network, block);
-    let empty = *blocks.iter().rev().find(|block| !is_kept(block))?;
-    let others = blocks.iter().filter(|block| **block != empty);
-    let room = others
-        .map(|block| world.ipam.room(&network.name, block, &world.networks))
-        .fold(0, u128::saturating_add);
-    (room >= world.ipam.room(&network.name, &empty, &world.networks).div_ceil(2).max(1)).then_some(empty)
-}
-
-/// Own blocks that nobody uses, and that this node has no use for as the network is now, if it is there. A network that is not
-/// known may only not have been told yet, before the store is in sync.
-pub(crate) fn returns(
-    world: &World,
-    name: &NetworkName,
-    network: Option<&Network>,
-) -> Vec<(NetworkName, Cidr)> {
-    if !world.local.in_sync() {
-        return Vec::new();
-    }
-    let mine = world.ipam.blocks_of(name, &world.local.id());
-    let stale = mine.filter(|block| !network.is_some_and(|network| is_useful(world, network, block)));
-    let unused = stale.filter(|block| world.ipam.used(name, block).unwrap_or(0) == 0);
-    let held = unused.map(|block| (name.clone(), block));
-    held.filter(|held| !world.ipam.returning().contains(held)).collect()
-}
-
-/// Whether this node has a use for a block without pods: any new pod may have an address from it, or one waits that may.
-fn is_useful(world: &World, network: &Network, block: &Cidr) -> bool {
-    let mut pools = network.pools.iter().filter(|pool| pool.serves(block, world.local.name()));
-    pools.any(|pool| pool.access() == PoolAccess::All || request::is_awaited(world, network, block))
 }

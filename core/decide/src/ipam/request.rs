@@ -1,4 +1,5 @@
-//! Where a pod's addresses may be from: what the runtime and annotations ask for, and which pods the pools are for.
+//! Determines which addresses a pod may get, based on the runtime's request, on annotations and on the pools'
+//! selectors.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,12 +12,12 @@ use tartan_objects::network::Network;
 use crate::ipam::blocks;
 use crate::{Attach, Condition, Loan, Refused, World};
 
-/// An address that Docker asks for before it adds the container.
+/// A request for an address that Docker sends before it adds the container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reservation {
-    /// The range of the Docker network, which is a pool.
+    /// The subnet of the Docker network, which must equal a pool.
     pub pool: Cidr,
-    /// The address; any unless given.
+    /// The requested address, or `None` for any address in the pool.
     pub address: Option<IpAddr>,
 }
 
@@ -26,23 +27,21 @@ impl Reservation {
     }
 }
 
-/// A pod that needs addresses.
+/// A pod's request for addresses in one network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressRequest {
-    /// The pod.
     pub pod: PodName,
-    /// Its uid in Kubernetes.
+    /// The pod's UID in Kubernetes.
     pub uid: Option<String>,
-    /// The network.
     pub network: NetworkName,
-    /// The addresses that the runtime asks for; others are chosen.
+    /// Addresses that the runtime requests explicitly. Addresses of the remaining families are allocated automatically.
     pub ips: Vec<IpAddr>,
-    /// It gets no others: Docker asks for one of each family that the container is to have.
+    /// True if the pod gets no addresses other than `ips`. Docker requests one for each family that the container
+    /// needs.
     pub only_ips: bool,
 }
 
 impl Attach {
-    /// The addresses that it asks for.
     pub(crate) fn address_request(&self) -> AddressRequest {
         let Attach { pod, uid, network, ips, container, .. } = self;
         AddressRequest {
@@ -55,23 +54,23 @@ impl Attach {
     }
 }
 
-/// Where an address may be from.
+/// The addresses from which a pod's address of one family may be chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Candidates {
-    /// It is this one.
+    /// Exactly this address.
     Address(IpAddr),
-    /// From any of these pools.
+    /// Any address in these pools.
     Pools(Vec<Cidr>),
 }
 
 impl Candidates {
-    /// What any pod may have.
+    /// Returns the candidates for an ordinary pod: the pools that are open to all pods.
     pub(crate) fn for_all(network: &Network, family: Family) -> Candidates {
         let pools = network.pools.iter().filter(|pool| pool.family() == family);
         Candidates::Pools(pools.filter(|pool| pool.access() == PoolAccess::All).map(Pool::cidr).collect())
     }
 
-    /// Whether the address may be from this block.
+    /// Returns true if the address may come from this block.
     pub(crate) fn include(&self, block: &Cidr) -> bool {
         match self {
             Candidates::Address(address) => block.contains(*address),
@@ -80,10 +79,10 @@ impl Candidates {
     }
 }
 
-/// Whether a pod could be attached to a network now.
+/// Checks whether an ordinary pod could be attached to a network now.
 ///
 /// # Errors
-/// When it could not.
+/// Fails if the network is not ready, or if this node has no free address in it.
 pub fn admits(world: &World, network: &NetworkName) -> Result<(), Refused> {
     let served = world.networks.ready(network, &world.local)?;
     let mut families = Family::ALL.into_iter().filter(|family| served.gives(*family));
@@ -93,25 +92,25 @@ pub fn admits(world: &World, network: &NetworkName) -> Result<(), Refused> {
     }
 }
 
-/// Whether this node has addresses for a pod now.
+/// Checks whether this node has the addresses that a pod needs.
 ///
 /// # Errors
-/// When it has none. If that is [`Refused::NoAddress`] without a reason, the node claims a block for the pod once it knows
-/// that the pod waits ([`crate::Update::Waiting`]).
+/// Fails if an address is unavailable. After [`Refused::NoAddress`] without a reason, the caller reports the pod in
+/// [`crate::Update::Waiting`], and the node then claims a block for it.
 pub fn admits_pod(world: &World, request: &AddressRequest) -> Result<(), Refused> {
     let network = world.networks.ready(&request.network, &world.local)?;
     let all = candidates(world, network, request)?;
     all.iter().try_for_each(|(family, from)| admits_address(world, network, *family, from))
 }
 
-/// Whether this node has such an address now; see [`World::admits_pod`].
+/// Checks whether this node has an address among these candidates. See [`admits_pod`].
 pub(crate) fn admits_address(
     world: &World,
     network: &Network,
     family: Family,
     candidates: &Candidates,
 ) -> Result<(), Refused> {
-    // A pod that comes home may be here before the address is back.
+    // A pod that moves back to this node may arrive before the other node has returned its address.
     if let Candidates::Address(address) = candidates
         && world.ipam.is_lent(&Loan { network: network.name.clone(), address: *address })
     {
@@ -123,7 +122,7 @@ pub(crate) fn admits_address(
     if let Some(address) = world.ipam.address_to_borrow(network, candidates, &world.local) {
         return Err(world.ipam.not_held(network, address, &world.local, &world.peers));
     }
-    // A block on its way back is free in a moment.
+    // A block that is being returned can be claimed again shortly, so the pool does not count as exhausted.
     let mut returning = world.ipam.returning().iter().filter(|(name, _)| *name == network.name);
     let reason = match returning.any(|(_, block)| candidates.include(block)) {
         true => None,
@@ -137,19 +136,27 @@ pub(crate) fn admits_address(
     Err(Refused::NoAddress { network: network.name.clone(), family, reason })
 }
 
-/// The block to claim for a pod that waits for an address.
+/// Returns the block to claim for a pod that waits for an address.
 pub(crate) fn awaited_block(world: &World, network: &Network, family: Family) -> Option<Cidr> {
     let awaited = awaited(world, network, family).filter(|it| !has_room(world, network, family, it));
     let mut awaited = awaited.filter(|it| world.ipam.address_to_borrow(network, it, &world.local).is_none());
     awaited.find_map(|candidates| blocks::next_block(world, network, family, &candidates).ok())
 }
 
-/// Whether a pod waits that may have an address of this block.
+/// Returns the addresses that this node must borrow from other nodes for its waiting pods.
+pub(crate) fn wanted_loans(world: &World, network: &Network) -> Vec<Loan> {
+    let awaited = Family::ALL.into_iter().flat_map(|family| awaited(world, network, family));
+    let lacking =
+        awaited.filter_map(|candidates| world.ipam.address_to_borrow(network, &candidates, &world.local));
+    lacking.map(|address| Loan::new(&network.name, address)).collect()
+}
+
+/// Returns true if a waiting pod or reservation could use an address of this block.
 pub(crate) fn is_awaited(world: &World, network: &Network, block: &Cidr) -> bool {
     awaited(world, network, block.family()).any(|candidates| candidates.include(block))
 }
 
-/// Where the addresses may be from that pods and reservations wait for.
+/// Returns the candidates of every waiting pod and reservation.
 pub(crate) fn awaited(world: &World, network: &Network, family: Family) -> impl Iterator<Item = Candidates> {
     let requests = world.ipam.waiting().iter().filter(move |request| request.network == network.name);
     let of_pods =
@@ -157,7 +164,19 @@ pub(crate) fn awaited(world: &World, network: &Network, family: Family) -> impl 
     of_pods.chain(awaited_reservations(world, network, family))
 }
 
-/// Whether this node has a block for an address, or has borrowed it. One that is asked for may be in use all the same.
+/// Returns the candidates of every waiting Docker reservation.
+fn awaited_reservations(
+    world: &World,
+    network: &Network,
+    family: Family,
+) -> impl Iterator<Item = Candidates> {
+    let is_awaited =
+        move |wanted: &&Reservation| wanted.pool.family() == family && has_pool(network, &wanted.pool);
+    world.ipam.reserving().iter().filter(is_awaited).map(Reservation::candidates)
+}
+
+/// Returns true if this node has a block with a free address among the candidates. For an explicitly requested address,
+/// it is enough that the node owns its block or has borrowed it, even if the address is in use.
 pub(crate) fn has_room(world: &World, network: &Network, family: Family, candidates: &Candidates) -> bool {
     let may_be_used = match candidates {
         Candidates::Address(address) if world.ipam.borrowed_block(network, *address).is_some() => {
@@ -171,13 +190,13 @@ pub(crate) fn has_room(world: &World, network: &Network, family: Family, candida
     blocks.any(|block| may_be_used || world.ipam.room(&network.name, block, &world.networks) > 0)
 }
 
-/// Where a pod's addresses may be from, by family; it gets none of the others.
+/// Returns the candidates for each address family of a pod. The pod gets no address of a family that is not in the map.
 pub(crate) fn candidates(
     world: &World,
     network: &Network,
     request: &AddressRequest,
 ) -> Result<BTreeMap<Family, Candidates>, Refused> {
-    if !is_pod_reported(world, network, request) {
+    if !are_objects_reported(world, network, request) {
         return Err(Refused::PodNotReported);
     }
     let mut all = BTreeMap::new();
@@ -203,9 +222,9 @@ pub(crate) fn candidates(
     Ok(all)
 }
 
-/// Whether the objects that decide about a pod are known, if the cluster reports them. Policies select it by its Pod. Its
-/// address, which never changes, may depend on its Pod and its Namespace.
-fn is_pod_reported(
+/// Returns true if the objects that a pod depends on have arrived, or if the cluster does not report them. Policies
+/// need the Pod object. The choice of address, which is permanent, may also need the Namespace.
+fn are_objects_reported(
     world: &World,
     network: &Network,
     AddressRequest { pod, uid, .. }: &AddressRequest,
@@ -218,7 +237,7 @@ fn is_pod_reported(
     is_reported || !world.workloads.reports_own_pods()
 }
 
-/// The addresses that a pod shall have: the runtime's word counts before that of the pod's annotation.
+/// Returns the explicitly requested addresses. The runtime's request takes precedence over the pod's annotation.
 fn requested_addresses(
     world: &World,
     network: &Network,
@@ -234,7 +253,7 @@ fn requested_addresses(
     }
 }
 
-/// The pools that a pod's address of a family may be from: those that annotations name, else those that are for the pod.
+/// Returns the pools for a pod's address: the ones named in annotations, or else the ones that select its namespace.
 fn pools_for(
     world: &World,
     network: &Network,
@@ -247,11 +266,14 @@ fn pools_for(
         return named.iter().map(|pool| named_pool(world, network, family, pool)).collect();
     }
     let pools = network.pools.iter().filter(|pool| pool.family() == family);
-    Ok(pools.filter(|pool| is_for(world, network, pool, &request.pod.namespace)).map(Pool::cidr).collect())
+    Ok(pools
+        .filter(|pool| selects_namespace(world, network, pool, &request.pod.namespace))
+        .map(Pool::cidr)
+        .collect())
 }
 
-/// Whether pods of a namespace get addresses from a pool without asking for it.
-fn is_for(world: &World, network: &Network, pool: &Pool, namespace: &Name) -> bool {
+/// Returns true if pods of a namespace get addresses from a pool without requesting the pool.
+fn selects_namespace(world: &World, network: &Network, pool: &Pool, namespace: &Name) -> bool {
     match pool.access() {
         PoolAccess::All => true,
         PoolAccess::Selected => {
@@ -262,7 +284,7 @@ fn is_for(world: &World, network: &Network, pool: &Pool, namespace: &Name) -> bo
     }
 }
 
-/// Returns a condition if IPPools are for the pods of some namespaces, and none for those of one without labels.
+/// Returns a condition if the IPPools select some namespaces, but none of them selects a namespace without labels.
 pub(crate) fn namespaces_without_pool(world: &World) -> Option<Condition> {
     let network = world.networks.iter().find(|network| world.networks.has_ip_pools(&network.name))?;
     let is_for_unlabelled = |pool: &Pool| match pool.access() {
@@ -277,7 +299,7 @@ pub(crate) fn namespaces_without_pool(world: &World) -> Option<Condition> {
     is_for_some.then(|| Condition::PoolsForSome { network: network.name.clone() })
 }
 
-/// The pool that an annotation names, by the name of an IPPool or by its range.
+/// Returns the pool that an annotation refers to, either by IPPool name or by CIDR.
 fn named_pool(world: &World, network: &Network, family: Family, text: &str) -> Result<Cidr, Refused> {
     let object = world.objects.named::<IpPool>(text);
     let range = object.map_or_else(|| text.parse().ok(), |object| object.spec.cidr);
@@ -287,8 +309,8 @@ fn named_pool(world: &World, network: &Network, family: Family, text: &str) -> R
     found.ok_or(Refused::UnknownPool { pool, network, family })
 }
 
-/// What annotations say about a pod's addresses: its own, and those of its namespace. They are about the network of the
-/// IPPools only.
+/// Returns the address annotations of a pod and of its namespace, in that order. They apply only to the network that
+/// uses the IPPools.
 fn address_annotations<'a>(
     world: &'a World,
     network: &Network,
@@ -302,30 +324,11 @@ fn address_annotations<'a>(
     [of_pod, of_namespace.and_then(|namespace| namespace.addresses.as_deref())]
 }
 
-/// Where the addresses may be from that reservations wait for.
-fn awaited_reservations(
-    world: &World,
-    network: &Network,
-    family: Family,
-) -> impl Iterator<Item = Candidates> {
-    let is_awaited =
-        move |wanted: &&Reservation| wanted.pool.family() == family && has_pool(network, &wanted.pool);
-    world.ipam.reserving().iter().filter(is_awaited).map(Reservation::candidates)
-}
-
-/// The addresses of other nodes' blocks that pods wait for.
-pub(crate) fn wanted_loans(world: &World, network: &Network) -> Vec<Loan> {
-    let awaited = Family::ALL.into_iter().flat_map(|family| awaited(world, network, family));
-    let lacking =
-        awaited.filter_map(|candidates| world.ipam.address_to_borrow(network, &candidates, &world.local));
-    lacking.map(|address| Loan::new(&network.name, address)).collect()
-}
-
 pub(crate) fn has_pool(network: &Network, range: &Cidr) -> bool {
     network.ranges().any(|pool| pool == *range)
 }
 
-/// The namespaces whose pods get addresses from a pool, where not all do.
+/// Returns a pool's namespace selector, if it has one.
 fn namespaces_of<'a>(network: &'a Network, pool: &Pool) -> Option<&'a ObjectSelector> {
     network.pool_options.get(&pool.cidr())?.namespaces.as_ref()
 }

@@ -13,7 +13,7 @@ use crate::maps::{assign, put};
 use crate::segment::block_at;
 use crate::{AddressRequest, LocalNode, Networks, Peers, Record, Refused, Reservation, Workloads};
 
-/// An address in one of this node's blocks, with its network and block.
+/// A released or reserved address in one of this node's blocks, with its network and block.
 pub type ReleasedAddress = (NetworkName, Cidr, IpAddr);
 
 /// An address that one node uses from another node's block, because its pod has moved.
@@ -60,8 +60,9 @@ pub struct Allocations {
     waiting: BTreeSet<AddressRequest>,
     /// Address requests from Docker that wait for a block.
     reserving: BTreeSet<Reservation>,
-    /// Released addresses in their cooldown. They count as used, and a pod gets one only if it requests it.
-    resting: BTreeSet<ReleasedAddress>,
+    /// Released or reserved addresses in their cooldown. They count as used, and a pod gets one only by requesting it
+    /// explicitly.
+    in_cooldown: BTreeSet<ReleasedAddress>,
     /// True if nodes lend each other addresses, so that a pod keeps its address when it moves.
     lends_addresses: bool,
     /// Own addresses that are lent to other nodes, each with its block. They count as used.
@@ -85,7 +86,7 @@ impl Allocations {
             addresses: BTreeMap::new(),
             waiting: BTreeSet::new(),
             reserving: BTreeSet::new(),
-            resting: BTreeSet::new(),
+            in_cooldown: BTreeSet::new(),
             lends_addresses: false,
             lent: BTreeMap::new(),
             borrowed: BTreeSet::new(),
@@ -284,9 +285,9 @@ impl Allocations {
         }
     }
 
-    /// Returns the released addresses that are in their cooldown.
+    /// Returns the released or reserved addresses that are in their cooldown.
     pub fn resting(&self) -> &BTreeSet<ReleasedAddress> {
-        &self.resting
+        &self.in_cooldown
     }
 
     pub(crate) fn waiting(&self) -> &BTreeSet<AddressRequest> {
@@ -324,7 +325,7 @@ impl Allocations {
                 Err(refused) => {
                     for (address, block) in given {
                         let taken = (network.name.clone(), block, address);
-                        if !self.resting.contains(&taken) {
+                        if !self.in_cooldown.contains(&taken) {
                             self.free(taken);
                         }
                     }
@@ -333,7 +334,7 @@ impl Allocations {
             }
         }
         for (address, block) in &given {
-            self.resting.remove(&(network.name.clone(), *block, *address));
+            self.in_cooldown.remove(&(network.name.clone(), *block, *address));
             self.borrowed.remove(&Loan::new(&network.name, *address));
         }
         Ok(given)
@@ -352,7 +353,7 @@ impl Allocations {
     ) -> Result<ReleasedAddress, Refused> {
         let (address, block) = self.allocate_one(network, family, candidates, inputs)?;
         let reserved = (network.name.clone(), block, address);
-        self.resting.insert(reserved.clone());
+        self.in_cooldown.insert(reserved.clone());
         Ok(reserved)
     }
 
@@ -381,6 +382,7 @@ impl Allocations {
         Err(Refused::NoAddress { network: network.name.clone(), family, reason: None })
     }
 
+    /// Assigns an explicitly requested address, which must be in an own block or borrowed.
     fn claim(
         &mut self,
         network: &Network,
@@ -393,7 +395,7 @@ impl Allocations {
             return Err(self.not_held(network, address, inputs.local, inputs.peers));
         };
         // An address in its cooldown is already marked as used.
-        if !self.resting.contains(&(network.name.clone(), block, address)) {
+        if !self.in_cooldown.contains(&(network.name.clone(), block, address)) {
             self.addresses_in(&network.name, block).claim(address).map_err(Refused::NotFree)?;
         }
         Ok((address, block))
@@ -404,8 +406,9 @@ impl Allocations {
         for (address, block) in endpoint.addresses.iter().zip(&endpoint.blocks) {
             // This fails only if the same interface is restored twice.
             let _ = self.addresses_in(&endpoint.network, *block).claim(*address);
-            // If a DEL could not be journaled, the address is in its cooldown and would be handed out again afterwards.
-            self.resting.remove(&(endpoint.network.clone(), *block, *address));
+            // If the interface's removal could not be journaled, the address is still in its cooldown. It would become
+            // free when the cooldown ends, although the restored interface uses it.
+            self.in_cooldown.remove(&(endpoint.network.clone(), *block, *address));
         }
     }
 
@@ -422,7 +425,7 @@ impl Allocations {
         let (network, block, address) = released.clone();
         let mut records = vec![Record::Released(network, block, address)];
         if networks.cooldown(&released.0) > Duration::ZERO {
-            self.resting.insert(released);
+            self.in_cooldown.insert(released);
         } else {
             records.extend(self.free(released));
         }
@@ -431,7 +434,7 @@ impl Allocations {
 
     /// Frees an address. Returns the journal's records, or `None` if the address was not in its cooldown.
     pub(crate) fn end_cooldown(&mut self, released: ReleasedAddress) -> Option<Vec<Record>> {
-        self.resting.remove(&released).then(|| self.free(released).into_iter().collect())
+        self.in_cooldown.remove(&released).then(|| self.free(released).into_iter().collect())
     }
 
     /// Makes an address available again. The list of released addresses is bounded, so this may return the record that
@@ -515,8 +518,8 @@ impl Allocations {
         let block = self.block_to_lend(&loan, networks).filter(|_| !self.is_lent(&loan));
         let Some(block) = block else { return false };
         let Loan { network, address } = &loan;
-        let was_resting = self.resting.remove(&(network.clone(), block, *address));
-        if !was_resting && self.addresses_in(network, block).claim(*address).is_err() {
+        let was_in_cooldown = self.in_cooldown.remove(&(network.clone(), block, *address));
+        if !was_in_cooldown && self.addresses_in(network, block).claim(*address).is_err() {
             return false;
         }
         self.lent.insert(loan, block);

@@ -1,4 +1,4 @@
-//! A pod's interface in the kernel: the end inside the pod's namespace, and that of the host.
+//! Rows for a pod's veth pair: the end inside the pod's network namespace, and the end on the host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,17 +11,17 @@ use tartan_model::{
     Attachment, Cidr, Endpoint, Family, HostPort, IfName, InterfaceAddress, Mac, Runtime, SleeveEnd,
 };
 
-use super::{GATEWAY_IPV4, GATEWAY_IPV6, carries, element, link_local, link_local_of, via};
-use crate::containers::is_first_of_podman;
+use super::{GATEWAY_IPV4, GATEWAY_IPV6, element, forwarding_link, link_local, link_local_of, via};
+use crate::containers::is_podman_primary;
 use crate::lower::bandwidth::limit;
 use crate::policy::aliases::address_for;
 use crate::{EndpointChoice, PodNetwork};
 
-/// The metric of the default routes that podman makes for its own networks, in both families (netavark,
+/// The metric of the default routes that podman creates for its own networks, in both families (netavark,
 /// `src/network/constants.rs`).
 const PODMAN_METRIC: u32 = 100;
 
-/// The rows inside a pod's namespace.
+/// Returns the rows inside a pod's network namespace.
 pub fn inside(choice: &EndpointChoice) -> Rows {
     let endpoint = &choice.endpoint;
     let link = endpoint.interface().clone();
@@ -46,7 +46,7 @@ pub fn inside(choice: &EndpointChoice) -> Rows {
     rows
 }
 
-/// The address as the pod's interface carries it.
+/// Returns a pod's address with the prefix length that it has on the pod's interface.
 pub(crate) fn pod_address(address: IpAddr, network: &PodNetwork) -> InterfaceAddress {
     InterfaceAddress::new(address, network.range.length()).unwrap_or_else(|| InterfaceAddress::host(address))
 }
@@ -60,8 +60,8 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
     let route = |dst| Route { metric, ..via(dst, gateway, link, None) };
     rows.extend(routes_of(endpoint, network).map(|dst| Row::Route(route(dst))));
     if endpoint.attachment == Attachment::Routed && address.family() == Family::Ipv4 {
-        // Without it the kernel takes the gateway for no other route than the default one, which is onlink: VPN clients and
-        // the plugin `sbr` add routes by it.
+        // The default route is `onlink`, but other routes need a route to the gateway, or the kernel rejects them. VPN
+        // clients and the CNI plugin `sbr` add such routes.
         rows.push(Row::Route(Route {
             dst: Cidr::host(gateway),
             metric,
@@ -70,24 +70,27 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
             mtu: None,
         }));
     }
-    // No packet waits for the gateway's first answer, and no setting or firewall of the host keeps it from answering.
+    // With a static neighbor entry, the first packet does not wait for ARP or NDP, and no setting or firewall on the
+    // host can break the gateway's resolution.
     rows.push(Row::Neighbor(Neighbor { link: link.clone(), address: gateway, mac: choice.gateway_mac }));
     rows
 }
 
-/// Docker makes the routes of its containers itself, moves the default one from network to network, and stumbles over others of
-/// the same metric. Ours stand behind them, for when an interface had to be made again. In a container of podman, the default route
-/// of `eth0` counts, whoever made it.
+/// Returns the metric of the routes inside a pod.
+///
+/// Docker creates its containers' routes itself, moves the default route between networks, and fails if another route
+/// has the same metric. Tartan's routes therefore get a higher metric, and matter only after an interface has been
+/// recreated. In a podman container, the default route of `eth0` takes precedence, whichever network created it.
 fn metric_inside(endpoint: &Endpoint, family: Family) -> u32 {
     let (container, usual) = (endpoint.container.as_ref(), Route::usual_metric(family));
-    match is_first_of_podman(&endpoint.key, container) {
+    match is_podman_primary(&endpoint.key, container) {
         Some(true) => usual.min(PODMAN_METRIC - 1),
         Some(false) => usual.max(PODMAN_METRIC + 1),
         None => usual + u32::from(container.is_some_and(|it| it.runtime == Runtime::Docker)),
     }
 }
 
-/// What a pod reaches by the gateway of one of its addresses.
+/// Returns the destinations that a pod reaches through the gateway of one of its addresses.
 pub(crate) fn routes_of(endpoint: &Endpoint, network: &PodNetwork) -> impl Iterator<Item = Cidr> {
     let range = network.range;
     endpoint.routes.iter().copied().filter(move |dst| dst.family() == range.family() && *dst != range)
@@ -110,7 +113,7 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
         peer: peer.map(Box::new),
     };
     let limit = endpoint.bandwidth.ingress.map(|rate| limit(&endpoint.link, rate, choice.mtu));
-    let mut filter: Vec<Row> = choice.judged.iter().cloned().map(Row::Policy).collect();
+    let mut filter: Vec<Row> = choice.policy_rows.iter().cloned().map(Row::Policy).collect();
     if choice.open {
         filter.extend(lower_guard(endpoint));
         filter.extend(lower_host_ports(endpoint));
@@ -118,13 +121,15 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
         let local = endpoint.addresses.iter().filter(|_| choice.in_segment).copied();
         filter.extend(local.map(|address| element(TableFamily::Inet, ElementValue::LocalPod(address))));
     } else if choice.awaits_labels {
-        // Its kernel reports multicast groups from `::` as soon as the link is up, which would be noted as denied. Whatever has
-        // another source still is.
+        // As soon as the link is up, the pod's kernel sends multicast listener reports from `::`. Allowing the pod's
+        // MAC address keeps them from being reported as denied. Packets with any other source address are still
+        // reported.
         let frame = ElementValue::Mac(endpoint.link.clone(), endpoint.mac);
         filter.push(element(TableFamily::Inet, frame));
     }
     if !choice.open || endpoint.attachment == Attachment::Bridge {
-        // The node finds its pods whatever their address was before.
+        // Static neighbor entries let the node reach a bridged pod at once, even if its address belonged to another pod
+        // before.
         let on = choice.bridge.as_ref().filter(|_| choice.open).into_iter();
         let known = on.flat_map(|bridge| {
             let at =
@@ -133,7 +138,7 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
         });
         return [Row::Link(end)].into_iter().chain(limit).chain(filter).chain(known).collect();
     }
-    let mut rows = carries(end, &endpoint.addresses.iter().copied().map(Family::of).collect());
+    let mut rows = forwarding_link(end, &endpoint.addresses.iter().copied().map(Family::of).collect());
     if has_loopback_ports(endpoint) {
         rows.push(Row::Sysctl(Sysctl { key: SysctlKey::RouteLocalnet(endpoint.link.clone()), value: 1 }));
     }
@@ -143,7 +148,7 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
     rows
 }
 
-/// The tags that stray frames get at a bridged pod's port.
+/// Returns the tags by which policies identify this pod as the receiver of a broadcast, multicast or other stray frame.
 fn lower_receiver(endpoint: &Endpoint) -> impl Iterator<Item = Row> {
     Family::ALL.into_iter().filter_map(|family| {
         let tag = receiver_tag(address_for(family, &endpoint.addresses)?);
@@ -151,7 +156,7 @@ fn lower_receiver(endpoint: &Endpoint) -> impl Iterator<Item = Row> {
     })
 }
 
-/// The ports of the node that lead to a pod, and its way back to itself through them.
+/// Returns the rows that forward host ports to a pod, and that let the pod reach itself through them (hairpin NAT).
 fn lower_host_ports(endpoint: &Endpoint) -> Vec<Row> {
     let of_address = |address: &IpAddr| {
         let address = *address;
@@ -168,7 +173,7 @@ fn lower_host_ports(endpoint: &Endpoint) -> Vec<Row> {
     addresses.flat_map(of_address).map(|member| element(TableFamily::Inet, member)).collect()
 }
 
-/// Whether ports of 127.0.0.1 lead to a pod. The kernel forwards nothing from or to ::1.
+/// Returns true if a host port on 127.0.0.1 is forwarded to the pod. The kernel cannot forward packets from or to ::1.
 pub(crate) fn has_loopback_ports(endpoint: &Endpoint) -> bool {
     let is_loopback = |port: &HostPort| {
         port.is_of(Family::Ipv4) && port.single_address().is_none_or(|address| address.is_loopback())
@@ -176,7 +181,8 @@ pub(crate) fn has_loopback_ports(endpoint: &Endpoint) -> bool {
     endpoint.addresses.iter().any(IpAddr::is_ipv4) && endpoint.host_ports.iter().any(is_loopback)
 }
 
-/// What a pod may send. Beside the addresses given to it that is the link-local one that its own kernel makes.
+/// Returns a pod's anti-spoofing rows. The pod may send from its assigned addresses and from its IPv6 link-local
+/// address.
 pub(super) fn lower_guard(endpoint: &Endpoint) -> Vec<Row> {
     let Endpoint { link, mac, .. } = endpoint;
     let tables: &[TableFamily] = match endpoint.attachment {
@@ -188,17 +194,19 @@ pub(super) fn lower_guard(endpoint: &Endpoint) -> Vec<Row> {
         let table = *table;
         let fitting = addresses().filter(move |address| table != TableFamily::Arp || address.is_ipv4());
         let sources = fitting.map(|address| ElementValue::Source(link.clone(), *mac, address));
-        // ARP is judged by what it says, not by its frame.
+        // ARP packets are checked by the sender addresses in their payload, not by the Ethernet header.
         let frames = (table != TableFamily::Arp).then(|| ElementValue::Mac(link.clone(), *mac));
         frames.into_iter().chain(sources).map(move |member| element(table, member))
     };
-    // Frames for one may go back by the port that they came by, those for many must not.
+    // In hairpin mode a unicast frame may return through the port that it came from, but broadcast and multicast must
+    // not.
     let port = tables.contains(&TableFamily::Bridge).then(|| ElementValue::Port(link.clone()));
     let port = port.map(|member| element(TableFamily::Bridge, member));
     tables.iter().flat_map(of_table).chain(port).collect()
 }
 
-/// The kernel takes 255 bytes (IFALIASZ), the one that ends the text among them; names are ASCII.
+/// Truncates a link alias to the kernel's limit of 255 bytes (IFALIASZ), including the terminating NUL. Names are
+/// ASCII.
 fn alias(text: &str) -> String {
     text.chars().take(254).collect()
 }
@@ -224,7 +232,7 @@ fn lower_routed(choice: &EndpointChoice, address: IpAddr) -> [Row; 3] {
     ]
 }
 
-/// The MAC address of the host's end: the pod's with its last bit turned.
+/// Returns the MAC address of the host end of the veth pair: the pod's address with the last bit flipped.
 pub(crate) fn host_mac(pod: Mac) -> Mac {
     let [a, b, c, d, e, f] = pod.bytes();
     Mac::from_bytes([a, b, c, d, e, f ^ 1])

@@ -1,4 +1,4 @@
-//! A segment in the kernel: its bridge's ports to other nodes, and what is reached behind each.
+//! Rows for the cluster-wide Ethernet segment: the bridge's tunnel ports, and the addresses behind each of them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,27 +11,30 @@ use tartan_dataplane::{
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Path};
 use tartan_objects::network::VxlanDriver;
 
-use super::{CATCH_METRIC, device, element};
+use super::{FALLBACK_METRIC, device, element};
 use crate::segment::vxlan_port;
 use crate::{NetworkChoice, PeerRoutes, PeerStations, SegmentChoice};
 
-/// What a segment has on this node beside its bridge and what every network has.
+/// Returns the rows that a segment needs in addition to its bridge and to the rows of an ordinary network.
 pub(super) fn lower_segment(network: &NetworkChoice, segment: &SegmentChoice, bridge: &IfName) -> Vec<Row> {
     let sleeve = segment.has_sleeve.then(|| Row::Link(device(network, &IfName::SEGMENT, LinkKind::Tun)));
-    // All nodes have the gateway's address, so what this node sends by itself must never come from there.
+    // Every node has the same gateway address. Link scope keeps this node from using it as the source of its own
+    // traffic.
     let gateways = segment.pools.iter().filter(|pool| pool.family() == Family::Ipv4).map(|pool| {
         let address = InterfaceAddress::host(tartan_ipam::gateway(pool));
         Row::Address(Address { link: bridge.clone(), address, scope: AddressScope::Link })
     });
-    // Pods may be on any node with any address: who is not known behind a peer is looked for in the whole segment.
+    // A pod on any node may have any address, so addresses without a more specific route are resolved on the bridge.
     let ranges: BTreeSet<Cidr> = segment.pools.iter().chain(&network.blocks).copied().collect();
     let routes = ranges.into_iter().map(|range| {
         let own = network.blocks.iter().find(|block| block.family() == range.family());
         onto(bridge, range, own.map(tartan_ipam::own_address))
     });
-    let routes = routes.map(|route| Row::Route(Route { metric: CATCH_METRIC, ..route }));
-    let vxlan =
-        network.locals.iter().map(|local| vxlan_port(network.vni, network.driver, Family::of(*local)));
+    let routes = routes.map(|route| Row::Route(Route { metric: FALLBACK_METRIC, ..route }));
+    let vxlan = network
+        .underlay_addresses
+        .iter()
+        .map(|local| vxlan_port(network.vni, network.driver, Family::of(*local)));
     let tunnels: BTreeSet<IfName> = vxlan.chain(segment.has_sleeve.then_some(IfName::SEGMENT)).collect();
     let tags = tunnels.into_iter().filter(|_| segment.peers_evaluate_strays).flat_map(|port| {
         let tag =
@@ -41,7 +44,7 @@ pub(super) fn lower_segment(network: &NetworkChoice, segment: &SegmentChoice, br
     sleeve.into_iter().chain(gateways).chain(routes).chain(tags).collect()
 }
 
-/// What is reached at a peer in a segment, by the path that its frames take.
+/// Returns the FDB entries, neighbor entries and routes for the addresses behind a peer, over the selected path.
 pub(super) fn lower_stations(routes: &PeerRoutes, stations: &PeerStations) -> Vec<Row> {
     let PeerStations { bridge, macs, addresses } = stations;
     let underlay = routes.selected.underlay;

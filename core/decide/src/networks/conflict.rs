@@ -1,4 +1,5 @@
-//! What keeps a network from being served: it contradicts the underlay or another network.
+//! Detects conflicts between a network and the underlay or other networks. A node does not serve a network that has
+//! one.
 
 use tartan_model::{Cidr, InterfaceAddress, NetworkName, Path, Pool, Vni};
 use tartan_objects::calico::IpPool;
@@ -8,100 +9,77 @@ use thiserror::Error;
 use crate::World;
 use crate::networks::pools::{ip_pools, overlap};
 
-/// The most pools of all networks together: each pair of pools of two networks is looked out for.
-pub const MOST_POOLS: usize = 128;
+/// Maximum number of pools in all networks together. Isolation needs an entry for every pair of pools of different
+/// networks.
+pub const MAX_POOLS: usize = 128;
 
-/// A contradiction between a network and what is there.
+/// The reason why a network cannot be served.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Conflict {
-    /// A pool holds addresses of the nodes' own network.
+    /// A pool overlaps a subnet of the underlay.
     #[error(
         "pool {pool} overlaps the underlay: nodes stand in {underlay}; choose a pool that no node's own network touches"
     )]
     Underlay {
-        /// The pool.
         pool: Cidr,
-        /// The network of nodes that it meets.
+        /// The subnet of a node's underlay address.
         underlay: Cidr,
     },
-    /// A pool holds addresses of another network.
+    /// A pool overlaps a pool of another network.
     #[error("pool {pool} overlaps pool {other} of network {network}; give each network ranges of its own")]
     Pool {
-        /// The pool.
         pool: Cidr,
         /// The other network's pool.
         other: Cidr,
         /// The other network.
         network: NetworkName,
     },
-    /// A pool holds addresses that pods of another network may still have.
+    /// A pool overlaps a block that pods of another network may still use.
     #[error(
         "pool {pool} overlaps block {block}, which network {network} still holds; choose another pool, or wait until its pods are gone"
     )]
     Block {
-        /// The pool.
         pool: Cidr,
-        /// The block.
         block: Cidr,
-        /// The network that holds it.
+        /// The network that the block belongs to.
         network: NetworkName,
     },
-    /// More pools than can be kept apart.
+    /// The networks have more than [`MAX_POOLS`] pools in total.
     #[error(
-        "all networks together have {0} pools, and this release serves {MOST_POOLS}; give networks fewer and larger ones"
+        "all networks together have {0} pools, and this release serves {MAX_POOLS}; give networks fewer and larger ones"
     )]
     Pools(usize),
-    /// Two IPPools share addresses.
+    /// Two IPPools overlap. Each field has an IPPool's name, range and source location.
     #[error("IPPools {one} and {other} overlap; give each a range of its own")]
-    IpPools {
-        /// One of them, with its range and where it was written.
-        one: String,
-        /// The other.
-        other: String,
-    },
-    /// A node speaks BGP as one autonomous system.
+    IpPools { one: String, other: String },
+    /// Another network uses a different AS number, but a node can have only one.
     #[error("spec.bgp.asNumber is another one than that of network {network}; give both the same")]
-    AsNumber {
-        /// The other network.
-        network: NetworkName,
-    },
-    /// Another network has the same identifier.
+    AsNumber { network: NetworkName },
+    /// Another network has the same VNI.
     #[error(
         "VXLAN identifier {vni} is that of network {network}; give each network its own (spec.vxlan.vni)"
     )]
-    Vni {
-        /// The identifier.
-        vni: Vni,
-        /// The other network.
-        network: NetworkName,
-    },
-    /// Only one program of the kernel can take VXLAN's packets from a port.
+    Vni { vni: Vni, network: NetworkName },
+    /// Another network uses the same UDP port with a different VXLAN driver, but only one driver can bind a port.
     #[error(
         "UDP port {port} is that of network {network}, which has another vxlan.driver; set another spec.vxlan.port"
     )]
-    DriverPort {
-        /// The port.
-        port: u16,
-        /// The other network.
-        network: NetworkName,
-    },
-    /// The sleeve carries the frames of one segment.
+    DriverPort { port: u16, network: NetworkName },
+    /// Another network is already a cluster-wide Ethernet segment, and the sleeve can carry only one.
     #[error(
         "network {network} is one segment over all nodes already, and there can be one; set attachment: routed"
     )]
-    SecondSegment {
-        /// The other network.
-        network: NetworkName,
-    },
-    /// A route carries no frames.
+    SecondSegment { network: NetworkName },
+    /// The network is an Ethernet segment and allows the path `direct`, which is routed and cannot carry frames.
     #[error(
         "path direct carries no Ethernet frames, and the network is one segment over all nodes; take it out of spec.paths, or set attachment: routed"
     )]
     DirectInSegment,
 }
 
-/// The first network that these objects would have contradict something if all of them were applied: the underlay of any
-/// node, or any other network. Pools that a network has already are its own: nodes that came after them must move.
+/// Returns the first conflict that applying these networks and IPPools would cause, with the underlay of any node or
+/// with another network. Existing pools are not checked against the underlay: if a node joined later with an
+/// overlapping subnet, the node has to change.
 pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Option<(NetworkName, Conflict)> {
     let mut objects = ip_pools(&world.objects);
     objects.extend(pools.iter().map(|pool| (&pool.metadata.name, pool)));
@@ -111,31 +89,32 @@ pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Optio
     let mut concerned = after.values().filter(|network| is_applied(network) || has_pools(network));
     concerned.find_map(|network| {
         let others = after.values().filter(|other| other.name != network.name);
-        let between = || overlap(&objects, pools).filter(|_| has_pools(network));
-        let conflict = conflict_beside(world, network, others).or_else(between)?;
+        let ip_pool_overlap = || overlap(&objects, pools).filter(|_| has_pools(network));
+        let conflict = proposed_conflict(world, network, others).or_else(ip_pool_overlap)?;
         Some((network.name.clone(), conflict))
     })
 }
 
-fn conflict_beside<'a>(
+fn proposed_conflict<'a>(
     world: &World,
     network: &Network,
     mut others: impl Iterator<Item = &'a Network> + Clone,
 ) -> Option<Conflict> {
-    let had = world.networks.get(&network.name).map(|had| had.pools.as_slice()).unwrap_or_default();
-    let is_had = |pool: &Pool| had.iter().any(|had| had.cidr() == pool.cidr());
-    let new = network.pools.iter().filter(|pool| !is_had(pool)).cloned().collect::<Vec<_>>();
+    let existing =
+        world.networks.get(&network.name).map(|existing| existing.pools.as_slice()).unwrap_or_default();
+    let is_existing = |pool: &Pool| existing.iter().any(|existing| existing.cidr() == pool.cidr());
+    let new = network.pools.iter().filter(|pool| !is_existing(pool)).cloned().collect::<Vec<_>>();
     let nodes = world.peers.all().flat_map(|node| &node.addresses).chain(world.local.uplink_addresses());
-    let underlay = under(&new, nodes.map(InterfaceAddress::network));
+    let underlay = underlay_conflict(&new, nodes.map(InterfaceAddress::network));
     let count = network.pools.len() + others.clone().map(|other| other.pools.len()).sum::<usize>();
     underlay
-        .or_else(|| within(network))
-        .or_else(|| others.find_map(|other| between(network, other)))
+        .or_else(|| internal_conflict(network))
+        .or_else(|| others.find_map(|other| conflict_between(network, other)))
         .or_else(|| block_conflict(world, network))
-        .or_else(|| (count > MOST_POOLS).then_some(Conflict::Pools(count)))
+        .or_else(|| (count > MAX_POOLS).then_some(Conflict::Pools(count)))
 }
 
-/// Blocks outlive the pools that they are from as long as pods have addresses from them.
+/// Checks the pools against other networks' blocks. A block outlives its pool while pods still have addresses from it.
 fn block_conflict(world: &World, network: &Network) -> Option<Conflict> {
     let mut blocks = world.ipam.blocks().filter(|(name, ..)| **name != network.name);
     blocks.find_map(|(name, block, _)| {
@@ -144,20 +123,23 @@ fn block_conflict(world: &World, network: &Network) -> Option<Conflict> {
     })
 }
 
-pub(crate) fn under(pools: &[Pool], mut underlays: impl Iterator<Item = Cidr>) -> Option<Conflict> {
+pub(crate) fn underlay_conflict(
+    pools: &[Pool],
+    mut underlays: impl Iterator<Item = Cidr>,
+) -> Option<Conflict> {
     underlays.find_map(|underlay| {
         let pool = pools.iter().find(|pool| pool.cidr().overlaps(&underlay))?;
         Some(Conflict::Underlay { pool: pool.cidr(), underlay })
     })
 }
 
-/// What a network has against itself.
-pub(crate) fn within(network: &Network) -> Option<Conflict> {
+/// Checks a network's settings for contradictions among themselves.
+pub(crate) fn internal_conflict(network: &Network) -> Option<Conflict> {
     let is_contradicted = network.is_segment() && network.paths.contains(&Path::Direct);
     is_contradicted.then_some(Conflict::DirectInSegment)
 }
 
-pub(crate) fn between(network: &Network, other: &Network) -> Option<Conflict> {
+pub(crate) fn conflict_between(network: &Network, other: &Network) -> Option<Conflict> {
     let pools = network.pools.iter().find_map(|pool| {
         let met = other.pools.iter().find(|theirs| theirs.cidr().overlaps(&pool.cidr()))?;
         Some(Conflict::Pool { pool: pool.cidr(), other: met.cidr(), network: other.name.clone() })
@@ -173,8 +155,8 @@ pub(crate) fn between(network: &Network, other: &Network) -> Option<Conflict> {
         .or_else(|| (ours.vni == theirs.vni).then(|| Conflict::Vni { vni: ours.vni, network: name() }))
         .or_else(|| {
             let are_used = [network, other].iter().all(|it| it.paths.contains(&Path::Vxlan));
-            let is_torn = are_used && ours.port == theirs.port && ours.driver != theirs.driver;
-            is_torn.then(|| Conflict::DriverPort { port: ours.port.get(), network: name() })
+            let drivers_clash = are_used && ours.port == theirs.port && ours.driver != theirs.driver;
+            drivers_clash.then(|| Conflict::DriverPort { port: ours.port.get(), network: name() })
         })
         .or_else(|| {
             let are_both = network.is_segment() && other.is_segment();

@@ -1,4 +1,4 @@
-//! The way out of the networks that are served here, and what keeps them apart.
+//! Computes the rules for masquerading pod traffic that leaves its network, and for isolating networks from each other.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,60 +7,59 @@ use tartan_objects::network::Network;
 
 use crate::{Condition, World};
 
-/// How many ranges of a network that no pool covers any more are taken for its own. Behind a pool of thousands of blocks
-/// that was taken away they would make millions of pairs.
-const MOST_STALE: usize = 256;
+/// Maximum number of ranges per network that still get rules although no pool covers them any more. Without a limit,
+/// removing a pool with thousands of blocks could produce millions of range pairs.
+const MAX_STALE_RANGES: usize = 256;
 
-/// What connections of pods become once they are routed: pairs of ranges, from one to another. No two pairs of one kind
-/// share a pair of addresses.
+/// The masquerading and isolation rules, as pairs of a source range and a destination range. The pairs within one list
+/// do not overlap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EgressRules {
-    /// From the first to the second a connection takes the node's address.
+    /// Connections that are masqueraded with the node's address.
     pub masquerade: Vec<(Cidr, Cidr)>,
-    /// But not from the first to the second of these.
+    /// Exceptions to `masquerade`.
     pub no_masquerade: Vec<(Cidr, Cidr)>,
-    /// The first is of one network, the second of another.
+    /// Connections from one network to another, which are dropped.
     pub cross_network: Vec<(Cidr, Cidr)>,
-    /// The ranges that pods of all networks have addresses from; no two overlap.
+    /// The pod ranges of all networks. They do not overlap.
     pub pods: Vec<Cidr>,
 }
 
 impl EgressRules {
-    /// Whether connections from one address to another take the address of the node that they leave.
+    /// Returns true if connections from one address to another are masqueraded with the node's address.
     pub(crate) fn is_masqueraded(&self, from: IpAddr, to: IpAddr) -> bool {
-        are_among(&self.masquerade, from, to) && !are_among(&self.no_masquerade, from, to)
+        any_pair_matches(&self.masquerade, from, to) && !any_pair_matches(&self.no_masquerade, from, to)
     }
 
-    /// Whether the two addresses are of different networks, between which nothing is forwarded.
+    /// Returns true if the addresses are in different networks, between which nothing is forwarded.
     pub(crate) fn is_apart(&self, from: IpAddr, to: IpAddr) -> bool {
-        are_among(&self.cross_network, from, to)
+        any_pair_matches(&self.cross_network, from, to)
     }
 }
 
-fn are_among(pairs: &[(Cidr, Cidr)], from: IpAddr, to: IpAddr) -> bool {
-    pairs.iter().any(|(sources, targets)| sources.contains(from) && targets.contains(to))
-}
-
-/// A network and all that is its own.
-struct Own<'a> {
+/// A network with the address ranges that belong to it.
+struct NetworkRanges<'a> {
     network: &'a Network,
     ranges: Vec<Cidr>,
-    /// How many more there are.
+    /// The number of ranges that were omitted because of [`MAX_STALE_RANGES`].
     left_out: usize,
-    /// The ranges from which connections take the node's address.
+    /// The source ranges that are masqueraded.
     masqueraded: Vec<Cidr>,
 }
 
-/// None as long as not all networks are known, or none can be served: what the kernel has then stays.
+/// Returns the rules for all served networks. Returns `None` while the agent is still starting, which leaves the
+/// kernel's existing rules in place.
 pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
     world.local.node().filter(|_| world.local.in_sync())?;
-    let all = own_ranges(world);
+    let all = network_ranges(world);
     let mut out = EgressRules::default();
     for own in &all {
-        out.cross_network.extend(across(own, &all));
+        out.cross_network.extend(cross_network_pairs(own, &all));
         let from = || own.masqueraded.iter();
         out.masquerade.extend(from().map(|from| (*from, Cidr::everything(from.family()))));
-        out.no_masquerade.extend(from().flat_map(|from| kept(own, from.family()).map(move |to| (*from, to))));
+        out.no_masquerade.extend(
+            from().flat_map(|from| exempt_destinations(own, from.family()).map(move |to| (*from, to))),
+        );
     }
     let taken: Vec<Cidr> = all.iter().flat_map(|own| &own.ranges).copied().collect();
     for own in all.iter().filter(|own| own.network.is_segment()) {
@@ -70,17 +69,17 @@ pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
     Some(out)
 }
 
-/// Networks with more ranges behind than are looked after.
+/// Returns a condition for each network that exceeds [`MAX_STALE_RANGES`].
 pub(crate) fn too_many_ranges(world: &World) -> impl Iterator<Item = Condition> {
-    let of_own = |own: &Own<'_>| {
+    let of_own = |own: &NetworkRanges<'_>| {
         let network = own.network.name.clone();
         (own.left_out > 0).then_some(Condition::TooManyRanges { network, ranges: own.left_out })
     };
-    own_ranges(world).iter().filter_map(of_own).collect::<Vec<_>>().into_iter()
+    network_ranges(world).iter().filter_map(of_own).collect::<Vec<_>>().into_iter()
 }
 
-/// Beside a network's pools that is what its pods may still have addresses from.
-fn own_ranges(world: &World) -> Vec<Own<'_>> {
+/// Returns the ranges of each served network: its pools, and the blocks of removed pools that pods may still use.
+fn network_ranges(world: &World) -> Vec<NetworkRanges<'_>> {
     let served =
         || world.networks.iter().filter(|network| world.networks.conflict(network, &world.local).is_none());
     let mut taken: Vec<Cidr> = served().flat_map(Network::ranges).collect();
@@ -89,36 +88,39 @@ fn own_ranges(world: &World) -> Vec<Own<'_>> {
         let blocks = world.ipam.taken_in(&network.name);
         let free = blocks.filter(|block| !taken.iter().any(|other| other.overlaps(block)));
         let mut stale = Cidr::aggregate(free.copied());
-        let left_out = stale.len().saturating_sub(MOST_STALE);
-        stale.truncate(MOST_STALE);
+        let left_out = stale.len().saturating_sub(MAX_STALE_RANGES);
+        stale.truncate(MAX_STALE_RANGES);
         taken.extend(&stale);
         let ranges: Vec<Cidr> = network.ranges().chain(stale).collect();
         let masqueraded = ranges.iter().copied().filter(|range| network.masquerades(range));
         let masqueraded = Cidr::aggregate(masqueraded);
-        all.push(Own { network, ranges: Cidr::aggregate(ranges), left_out, masqueraded });
+        all.push(NetworkRanges { network, ranges: Cidr::aggregate(ranges), left_out, masqueraded });
     }
     all
 }
 
-/// Destinations of a family to which a network's pods keep their own address. Groups are no host that could be told an
-/// address; flannel excepts them, too.
-fn kept(own: &Own<'_>, family: Family) -> impl Iterator<Item = Cidr> {
-    let groups = match family {
+/// Returns the destinations for which a network's pods are not masqueraded. They include multicast, which is not
+/// addressed to a single host. flannel exempts it, too.
+fn exempt_destinations(own: &NetworkRanges<'_>, family: Family) -> impl Iterator<Item = Cidr> {
+    let multicast = match family {
         Family::Ipv4 => Cidr::containing(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
         Family::Ipv6 => Cidr::containing(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
     };
-    let all = own.ranges.iter().chain(&own.network.masquerade_exempt).copied().chain(groups);
+    let all = own.ranges.iter().chain(&own.network.masquerade_exempt).copied().chain(multicast);
     Cidr::aggregate(all.filter(move |range| range.family() == family)).into_iter()
 }
 
-/// Every node forwards packets from outside to all pods of a segment. A pod on another node answers by that node, which knows
-/// nothing of the connection: unless it seems to be from this one. Pods of this node are excepted one by one, wherever their
-/// addresses are from ([`tartan_dataplane::ElementValue::LocalPod`]). `taken` is what all networks have.
+/// Returns the pairs that masquerade traffic from outside the cluster to a segment's pool. `taken` lists the ranges of
+/// all networks.
+///
+/// Any node forwards such traffic to any pod of the segment. Without masquerading, a remote pod would reply through its
+/// own node, which does not know the connection. Local pods are exempted individually, whichever block their address is
+/// from ([`tartan_dataplane::ElementValue::LocalPod`]).
 fn from_outside(pool: Cidr, taken: &[Cidr]) -> impl Iterator<Item = (Cidr, Cidr)> {
     without(Cidr::everything(pool.family()), taken).into_iter().map(move |from| (from, pool))
 }
 
-/// A range without what these have of it.
+/// Returns the parts of a range that do not overlap any of the `taken` ranges.
 fn without(range: Cidr, taken: &[Cidr]) -> Vec<Cidr> {
     let taken: Vec<Cidr> = taken.iter().copied().filter(|other| other.overlaps(&range)).collect();
     if taken.is_empty() {
@@ -131,9 +133,17 @@ fn without(range: Cidr, taken: &[Cidr]) -> Vec<Cidr> {
     halves.into_iter().flatten().flat_map(|half| without(half, &taken)).collect()
 }
 
-fn across<'a>(own: &'a Own<'_>, all: &'a [Own<'_>]) -> impl Iterator<Item = (Cidr, Cidr)> + use<'a> {
+/// Returns the pairs from one network's ranges to the ranges of all other networks.
+fn cross_network_pairs<'a>(
+    own: &'a NetworkRanges<'_>,
+    all: &'a [NetworkRanges<'_>],
+) -> impl Iterator<Item = (Cidr, Cidr)> + use<'a> {
     let others = all.iter().filter(|other| other.network.name != own.network.name);
     let to = others.flat_map(|other| &other.ranges);
     to.flat_map(|to| own.ranges.iter().map(move |from| (*from, *to)))
         .filter(|(from, to)| from.family() == to.family())
+}
+
+fn any_pair_matches(pairs: &[(Cidr, Cidr)], from: IpAddr, to: IpAddr) -> bool {
+    pairs.iter().any(|(sources, targets)| sources.contains(from) && targets.contains(to))
 }

@@ -1,7 +1,7 @@
-//! Where pods get addresses from: the objects that people write about it, and the networks that follow from them.
+//! Merges Calico IPPools and Kubernetes `podCIDRs` into the pools of the networks.
 //!
-//! IPPools belong to the first network by name whose routes are told by BGP, and take the place of its own pools. What the
-//! cluster gives this node's pods by itself takes the place of the pool that it is in.
+//! IPPools apply to the first network by name that uses BGP, and replace that network's own pools. A range in this
+//! node's `spec.podCIDRs` becomes the node's only block in the pool that contains the range.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,79 +11,17 @@ use tartan_objects::network::{Network, PoolOptions};
 
 use crate::{Condition, Conflict, Objects, World};
 
-/// The network whose pods Kubernetes may give ranges to.
-const OF_CLUSTER: &str = "default";
+/// The network to which Kubernetes' `podCIDRs` apply.
+const POD_CIDR_NETWORK: &str = "default";
 
 /// IPPools by name.
 pub(crate) type IpPools<'a> = BTreeMap<&'a Name, &'a IpPool>;
 
-pub(crate) fn ip_pools(objects: &Objects) -> IpPools<'_> {
-    objects.all::<IpPool>().map(|pool| (&pool.metadata.name, pool)).collect()
-}
-
-/// The ranges that the cluster gives this node's pods and that no pool of their network holds, each with a pool that they get
-/// addresses from instead.
-pub fn pools_beside_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
-    let network = world.networks.iter().find(|network| network.name.as_str() == OF_CLUSTER);
-    let pools: Vec<Cidr> = network.into_iter().flat_map(Network::ranges).collect();
-    let unused = world.local.pod_cidrs().iter().filter(|range| !pools.iter().any(|pool| pool.covers(range)));
-    let instead = |range: &Cidr| pools.iter().find(|pool| pool.family() == range.family()).copied();
-    unused.filter_map(|range| Some((*range, instead(range)?))).collect()
-}
-
-/// IPPools that are not used, as they share addresses with others.
-pub(crate) fn overlapping_pools(world: &World) -> Vec<Condition> {
-    let pairs = UsedPools::of(&ip_pools(&world.objects)).overlapping.into_iter();
-    let pairs = pairs.map(|(pool, other)| (pool.clone(), other.clone()));
-    pairs.map(|(pool, other)| Condition::PoolOverlap { pool, other }).collect()
-}
-
-/// Restricts the pools of the network `default` to the ranges that Kubernetes assigned to this node.
-pub(super) fn with_pod_cidrs(mut network: Network, pod_cidrs: &[Cidr]) -> Network {
-    if network.name.as_str() == OF_CLUSTER {
-        for pool in &mut network.pools {
-            let given = pod_cidrs.iter().find(|range| pool.cidr().covers(range));
-            if let Some(narrow) = given.and_then(|range| narrowed(pool, *range)) {
-                *pool = narrow;
-            }
-        }
-    }
-    network
-}
-
-/// The network that these objects are about.
-pub(crate) fn first_by_bgp(networks: &BTreeMap<NetworkName, Network>) -> Option<&NetworkName> {
-    networks.iter().find(|(_, network)| network.bgp.is_some()).map(|(name, _)| name)
-}
-
-/// A pool with this range as its one block; None if no pod could have an address there.
-fn narrowed(pool: &Pool, range: Cidr) -> Option<Pool> {
-    let narrow = Pool::new(pool.cidr(), Some(range.length())).ok()?.between(Some(range), Some(range)).ok()?;
-    Some(narrow.with_access(pool.access()))
-}
-
-/// What two IPPools have against each other, if one of them is among those that are applied.
-pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool]) -> Option<Conflict> {
-    let is_applied = |name: &Name| applied.iter().any(|pool| pool.metadata.name == *name);
-    let mut overlapping = UsedPools::of(pools).overlapping.into_iter();
-    let (pool, before) = overlapping.find(|(pool, before)| is_applied(pool) || is_applied(before))?;
-    let place = |name: &Name| pools.get(name).map(|pool| place(pool));
-    Some(Conflict::IpPools { one: place(before)?, other: place(pool)? })
-}
-
-/// Names an IPPool with its range and where it was written, as in `rack-1 (10.7.0.0/16, pools.yaml:3)`.
-fn place(pool: &IpPool) -> String {
-    let range = pool.spec.cidr.map(|range| range.to_string());
-    let source = pool.metadata.annotations.applied_from.as_ref().map(ToString::to_string);
-    let details: Vec<String> = range.into_iter().chain(source).collect();
-    format!("{} ({})", pool.metadata.name, details.join(", "))
-}
-
-/// The IPPools that pods get addresses from, in the order of their names.
+/// The IPPools from which pods get addresses, ordered by name.
 #[derive(Default)]
 pub(crate) struct UsedPools<'a> {
     used: Vec<UsedPool<'a>>,
-    /// Those that are left out, each with one before it that has a part of its range.
+    /// The names of the ignored IPPools, each with the name of an earlier IPPool that it overlaps.
     overlapping: Vec<(&'a Name, &'a Name)>,
 }
 
@@ -113,9 +51,9 @@ impl<'a> UsedPools<'a> {
         pools
     }
 
-    /// The same network with these pools, for a node with these labels.
-    pub(super) fn put_into(&self, network: Network, labels: &BTreeMap<String, String>) -> Network {
-        // An IPPool knows of tunnels of the kernel only.
+    /// Replaces a network's pools with these IPPools, as they apply to a node with these labels.
+    pub(super) fn apply_to(&self, network: Network, labels: &BTreeMap<String, String>) -> Network {
+        // An IPPool can only specify kernel paths, so the sleeve and relay paths are taken from the network.
         let by_agents = network.paths.iter().copied().filter(|path| path.is_by_agents());
         let options = |UsedPool { pool, spec, .. }: &UsedPool<'_>| {
             let paths = spec.paths();
@@ -140,9 +78,71 @@ impl<'a> UsedPools<'a> {
 }
 
 impl UsedPool<'_> {
-    /// The pool as a node with these labels may use it.
+    /// Returns the pool with the access that a node with these labels has to it.
     fn on_node(&self, labels: &BTreeMap<String, String>) -> Pool {
         let is_selected = self.spec.node_selector.as_ref().is_none_or(|selector| selector.matches(labels));
         self.pool.clone().with_access(self.spec.access(is_selected))
     }
+}
+
+pub(crate) fn ip_pools(objects: &Objects) -> IpPools<'_> {
+    objects.all::<IpPool>().map(|pool| (&pool.metadata.name, pool)).collect()
+}
+
+/// Returns this node's `podCIDRs` that are outside all pools of the network `default`, each with a pool that pods use
+/// instead.
+pub fn pools_beside_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
+    let network = world.networks.iter().find(|network| network.name.as_str() == POD_CIDR_NETWORK);
+    let pools: Vec<Cidr> = network.into_iter().flat_map(Network::ranges).collect();
+    let unused = world.local.pod_cidrs().iter().filter(|range| !pools.iter().any(|pool| pool.covers(range)));
+    let instead = |range: &Cidr| pools.iter().find(|pool| pool.family() == range.family()).copied();
+    unused.filter_map(|range| Some((*range, instead(range)?))).collect()
+}
+
+/// Returns a condition for each IPPool that is ignored because it overlaps another one.
+pub(crate) fn overlapping_pools(world: &World) -> Vec<Condition> {
+    let pairs = UsedPools::of(&ip_pools(&world.objects)).overlapping.into_iter();
+    let pairs = pairs.map(|(pool, other)| (pool.clone(), other.clone()));
+    pairs.map(|(pool, other)| Condition::PoolOverlap { pool, other }).collect()
+}
+
+/// Restricts the pools of the network `default` to the ranges that Kubernetes assigned to this node.
+pub(super) fn with_pod_cidrs(mut network: Network, pod_cidrs: &[Cidr]) -> Network {
+    if network.name.as_str() == POD_CIDR_NETWORK {
+        for pool in &mut network.pools {
+            let given = pod_cidrs.iter().find(|range| pool.cidr().covers(range));
+            if let Some(narrow) = given.and_then(|range| narrowed(pool, *range)) {
+                *pool = narrow;
+            }
+        }
+    }
+    network
+}
+
+/// Returns a copy of a pool whose only block is `range`, or `None` if the range is not a valid block for pods.
+fn narrowed(pool: &Pool, range: Cidr) -> Option<Pool> {
+    let narrow = Pool::new(pool.cidr(), Some(range.length())).ok()?.between(Some(range), Some(range)).ok()?;
+    Some(narrow.with_access(pool.access()))
+}
+
+/// Returns the first network by name that uses BGP. IPPools apply to that network.
+pub(crate) fn first_with_bgp(networks: &BTreeMap<NetworkName, Network>) -> Option<&NetworkName> {
+    networks.iter().find(|(_, network)| network.bgp.is_some()).map(|(name, _)| name)
+}
+
+/// Returns a conflict if two IPPools overlap and at least one of them is among the `applied` pools.
+pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool]) -> Option<Conflict> {
+    let is_applied = |name: &Name| applied.iter().any(|pool| pool.metadata.name == *name);
+    let mut overlapping = UsedPools::of(pools).overlapping.into_iter();
+    let (pool, before) = overlapping.find(|(pool, before)| is_applied(pool) || is_applied(before))?;
+    let describe = |name: &Name| pools.get(name).map(|pool| describe(pool));
+    Some(Conflict::IpPools { one: describe(before)?, other: describe(pool)? })
+}
+
+/// Formats an IPPool's name with its range and source location, as in `rack-1 (10.7.0.0/16, pools.yaml:3)`.
+fn describe(pool: &IpPool) -> String {
+    let range = pool.spec.cidr.map(|range| range.to_string());
+    let source = pool.metadata.annotations.applied_from.as_ref().map(ToString::to_string);
+    let details: Vec<String> = range.into_iter().chain(source).collect();
+    format!("{} ({})", pool.metadata.name, details.join(", "))
 }

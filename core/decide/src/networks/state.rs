@@ -11,9 +11,9 @@ use tartan_objects::calico::{
 use tartan_objects::network::{Bgp, EgressToNode, Network, Transport};
 
 use crate::maps::put;
-use crate::networks::conflict::{between, under, within};
-use crate::networks::pools::{IpPools, UsedPools, first_by_bgp, with_pod_cidrs};
-use crate::{Conflict, LocalNode, MOST_POOLS, Objects, Record, Refused};
+use crate::networks::conflict::{conflict_between, internal_conflict, underlay_conflict};
+use crate::networks::pools::{IpPools, UsedPools, first_with_bgp, with_pod_cidrs};
+use crate::{Conflict, LocalNode, MAX_POOLS, Objects, Record, Refused};
 
 /// The pod networks. Getters return the effective networks: ClusterNetworks merged with IPPools, with their separately
 /// stored settings, and with this node's `podCIDRs`.
@@ -52,7 +52,7 @@ impl Networks {
         self.effective.is_empty()
     }
 
-    /// Returns the network that has a pool with this address.
+    /// Returns the network whose pools contain this address.
     pub(crate) fn containing(&self, address: IpAddr) -> Option<&Network> {
         self.iter().find(|network| network.ranges().any(|pool| pool.contains(address)))
     }
@@ -62,10 +62,10 @@ impl Networks {
     pub(crate) fn conflict(&self, network: &Network, local: &LocalNode) -> Option<Conflict> {
         let mut earlier = self.effective.range(..network.name.clone()).map(|(_, other)| other);
         let count = network.pools.len() + earlier.clone().map(|other| other.pools.len()).sum::<usize>();
-        under(&network.pools, local.uplink_addresses().map(InterfaceAddress::network))
-            .or_else(|| within(network))
-            .or_else(|| earlier.find_map(|other| between(network, other)))
-            .or_else(|| (count > MOST_POOLS).then_some(Conflict::Pools(count)))
+        underlay_conflict(&network.pools, local.uplink_addresses().map(InterfaceAddress::network))
+            .or_else(|| internal_conflict(network))
+            .or_else(|| earlier.find_map(|other| conflict_between(network, other)))
+            .or_else(|| (count > MAX_POOLS).then_some(Conflict::Pools(count)))
     }
 
     /// Returns a network to which pods can be added now.
@@ -130,7 +130,7 @@ impl Networks {
 
     /// Returns true for the one network to which IPPools, IPReservations and the IPAMConfiguration apply.
     pub(crate) fn has_ip_pools(&self, name: &NetworkName) -> bool {
-        first_by_bgp(&self.effective) == Some(name)
+        first_with_bgp(&self.effective) == Some(name)
     }
 
     /// Returns the ranges from which a network's pods get an address only if they request it. The ranges do not overlap.
@@ -169,7 +169,7 @@ impl Networks {
         let mut written = self.written.clone();
         written.extend(proposed.iter().map(|network| (network.name.clone(), network.clone())));
         let (pools, labels) = (UsedPools::of(pools), local.labels(objects));
-        let owner = first_by_bgp(&written).cloned();
+        let owner = first_with_bgp(&written).cloned();
         let compose = |(name, network): (NetworkName, Network)| {
             let egress_to_node = self.egress_to_node.get(&name).copied().or(network.egress_to_node);
             let network = Network { egress_to_node, ..network };
@@ -178,7 +178,7 @@ impl Networks {
                 None => network,
             };
             let is_owner = owner.as_ref() == Some(&name) && !pools.is_empty();
-            let network = if is_owner { pools.put_into(network, &labels) } else { network };
+            let network = if is_owner { pools.apply_to(network, &labels) } else { network };
             (name, with_pod_cidrs(network, local.pod_cidrs()))
         };
         written.into_iter().map(compose).collect()

@@ -1,4 +1,4 @@
-//! The ways to a peer that can be probed: from this node's own address in each network to the peer's.
+//! Determines what the health prober tests. Probes run from this node's own address in each network to the peer's.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,13 +11,14 @@ use tartan_probe::ProbeTarget;
 use crate::segment::vxlan_port;
 use crate::{Choice, Decision, PeerRoutes, RetriedPath, World, paths};
 
-/// The ways to a peer that a decision comes to. Where either side has no block of a family yet there is none.
+/// Returns the probe targets for the paths in a peer's decision. An address family is skipped until both nodes have a
+/// block of it.
 pub fn probe_targets(world: &World, peer: &Node, decision: &Decision) -> Vec<ProbeTarget> {
     let Some(Choice::Peer(choice)) = &decision.choice else { return Vec::new() };
     choice.routes.iter().flat_map(|routes| targets_of(world, peer, routes)).collect()
 }
 
-/// The devices of the kernel that carry this node's packets to its peers.
+/// Returns the names of the VXLAN devices that may carry this node's packets to its peers.
 pub fn tunnel_devices(world: &World) -> Vec<IfName> {
     let own = world.local.node();
     let families = own.iter().flat_map(|own| &own.addresses).map(InterfaceAddress::family);
@@ -29,7 +30,8 @@ pub fn tunnel_devices(world: &World) -> Vec<IfName> {
     devices.into_iter().collect()
 }
 
-/// The largest packets that leave this node, by network: what [`World::probe_targets`] depends on beside a peer's decision.
+/// Returns the pod MTU of each network, followed by the uplink's MTU. [`probe_targets`] depends on these values in
+/// addition to the peer's decision.
 pub fn packet_sizes(world: &World) -> Vec<Option<Mtu>> {
     let own = world.local.uplink().map(|uplink| uplink.mtu);
     world.networks.iter().map(|network| paths::pod_mtu(world, network)).chain([own]).collect()

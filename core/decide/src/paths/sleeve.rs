@@ -1,4 +1,4 @@
-//! What the sleeve has to know of the cluster: where its peers are, what they have, and whether packets are encrypted.
+//! Builds the configuration of the sleeve, the agent's userspace UDP tunnel: its peers, their addresses and their keys.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,58 +9,58 @@ use tartan_paths::SelectedPath;
 
 use crate::{World, paths, segment};
 
-/// What the sleeve has to do. The agent keeps it on disk, so that the next one goes on before it has heard of the cluster.
+/// The configuration of the sleeve. The agent stores it on disk, so that the tunnel resumes after a restart without
+/// waiting for the cluster's store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SleeveSetup {
-    /// Whether packets between nodes are encrypted.
     pub encryption: Encryption,
-    /// The addresses that this node sends from, one for each family at most.
+    /// This node's source addresses, at most one for each family.
     pub addresses: Vec<IpAddr>,
-    /// The MTU of the link to the other nodes.
+    /// The MTU of the uplink.
     pub mtu: Mtu,
-    /// The other nodes whose agents carry packets, too.
+    /// The other nodes that run the sleeve.
     pub peers: BTreeMap<NodeId, SleevePeer>,
-    /// A network is one Ethernet segment over all nodes: there are frames to carry, too.
+    /// True if the sleeve also carries the Ethernet frames of a cluster-wide segment.
     #[serde(default)]
     pub has_segment: bool,
 }
 
-/// Another node, as the sleeve reaches it.
+/// The sleeve's configuration for one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SleevePeer {
-    /// Where its agent receives frames.
+    /// The UDP address on which the peer's agent listens.
     pub address: SocketAddr,
-    /// Its frames may come from another address.
+    /// True if the peer's datagrams may arrive from a different address.
     pub is_behind_nat: bool,
-    /// Its public key; None if it cannot encrypt.
+    /// The peer's public key, or `None` if the peer cannot encrypt.
     pub key: Option<PublicKey>,
-    /// The blocks that it has.
+    /// The peer's blocks in all networks.
     pub blocks: Vec<Cidr>,
-    /// The address that this node sends VXLAN from, if IPsec can encrypt it.
+    /// This node's source address for VXLAN to the peer, or `None` if IPsec is not used for the peer.
     pub ipsec_from: Option<IpAddr>,
-    /// VXLAN works: a change of keys counts only once the kernel has followed, too. So a peer sends plain packets only after
-    /// the kernel's rules against them have gone.
+    /// True if VXLAN with IPsec works. A key change is then complete only after the kernel has applied it, too. This
+    /// ensures that the peer sends unencrypted packets only after the kernel's rules that drop them are removed.
     pub is_on_vxlan: bool,
-    /// Another path to it loses packets, so they may take the sleeve from now on.
+    /// True if the direct or VXLAN path to the peer loses packets, so that traffic may fall back to the sleeve.
     #[serde(default)]
     pub is_fallback: bool,
-    /// The MAC addresses in the segment that are reached there.
+    /// The MAC addresses in the segment that are behind this peer.
     #[serde(default)]
     pub macs: Vec<Mac>,
-    /// It gets a copy of the frames for many: its frames do not take VXLAN.
+    /// True if the sleeve sends the peer a copy of broadcast and multicast frames, because its frames do not use VXLAN.
     #[serde(default)]
     pub gets_floods: bool,
-    /// Other nodes may pass packets on to it.
+    /// True if other nodes may relay packets to this peer.
     #[serde(default)]
     pub may_relay: bool,
-    /// The nodes that it does not reach; None if it runs a release without relays.
+    /// The nodes that the peer cannot reach, or `None` if its release does not support relays.
     #[serde(default)]
     pub unreachable: Option<Vec<NodeId>>,
 }
 
-/// What the sleeve has to do; None if no packets may take it, and none are encrypted.
+/// Returns the configuration of the sleeve, or `None` if neither a path nor encryption needs the sleeve.
 pub fn sleeve_setup(world: &World) -> Option<SleeveSetup> {
-    let mut with_keys = world.peers.with_seal();
+    let mut with_keys = world.peers.with_encryption_state();
     let is_needed = world.networks.needs_sleeve() || with_keys.any(|peer| paths::has_keys(world, peer));
     let own = world.local.node().filter(|_| is_needed)?;
     let addresses = Family::ALL.into_iter().filter_map(|family| own.address(family)).collect();
@@ -82,10 +82,10 @@ pub fn sleeve_setup(world: &World) -> Option<SleeveSetup> {
 fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
     let end = peer.sleeve?;
     let underlay = tartan_paths::tunnel_ends(own, peer).ok()?;
-    if paths::misdirected(world, peer, &SelectedPath { path: Path::Sleeve, underlay }).is_some() {
+    if paths::why_misdirected(world, peer, &SelectedPath { path: Path::Sleeve, underlay }).is_some() {
         return None;
     }
-    // ESP has no ports that a NAT could tell nodes apart by.
+    // ESP has no ports, so a NAT router cannot distinguish the nodes behind it.
     let has_nat = [own, peer].iter().any(|node| node.public_address(underlay.family).is_some());
     let is_vxlan_encrypted =
         paths::is_encrypted_to(world, peer) && end.key.is_some() && !world.networks.vxlan_ports().is_empty();

@@ -1,4 +1,4 @@
-//! Who claims which MAC and IP address in the segment over all nodes.
+//! Tracks which node claims each MAC and IP address in the cluster-wide Ethernet segment, and which claim wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,15 +9,15 @@ use tartan_objects::network::Network;
 
 use crate::segment::is_for_pods;
 
-const LEAST_NODE: NodeId = NodeId::from_bytes([0; 16]);
+const MIN_NODE: NodeId = NodeId::from_bytes([0; 16]);
 
-const GREATEST_NODE: NodeId = NodeId::from_bytes([u8::MAX; 16]);
+const MAX_NODE: NodeId = NodeId::from_bytes([u8::MAX; 16]);
 
-const LEAST_MAC: Mac = Mac::from_bytes([0; 6]);
+const MIN_MAC: Mac = Mac::from_bytes([0; 6]);
 
-const GREATEST_MAC: Mac = Mac::from_bytes([u8::MAX; 6]);
+const MAX_MAC: Mac = Mac::from_bytes([u8::MAX; 6]);
 
-/// What a pod's interface claims.
+/// The MAC and IP addresses that one pod interface claims, and the time of the claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Claimed {
     pub(crate) mac: Mac,
@@ -26,21 +26,28 @@ pub(crate) struct Claimed {
 }
 
 impl Claimed {
-    /// What a node publishes; None where its network is no segment.
+    /// Returns the claim of a published interface, or `None` if its network is not a segment.
     pub(crate) fn published(published: &PublishedEndpoint) -> Option<Claimed> {
-        // Nobody is later than a node with its own address.
+        // `u64::MAX` is reserved for a node's own MAC address, so that no pod can win it.
         let since_ms = published.since_ms.min(u64::MAX - 1);
         Some(Claimed { mac: published.mac?, since_ms, addresses: published.addresses.clone() })
     }
 
-    /// What a pod of this node has.
+    /// Returns the claim of a local interface.
     pub(crate) fn own(endpoint: &Endpoint) -> Claimed {
         let Endpoint { mac, since_ms, addresses, .. } = endpoint;
         Claimed { mac: *mac, since_ms: *since_ms, addresses: addresses.clone() }
     }
 }
 
-/// All claims, in order: of those to one address the last one counts. Each with how many interfaces make it.
+/// The addresses whose claims have changed, so that another claimant may have won.
+pub(crate) struct MovedClaims {
+    pub(crate) macs: BTreeSet<Mac>,
+    pub(crate) addresses: BTreeSet<IpAddr>,
+}
+
+/// All claims, sorted by address, time and node, so that the latest claim to an address comes last. Each value is the
+/// number of interfaces that make the claim.
 #[derive(Debug, Clone)]
 pub(crate) struct Claims {
     local: NodeId,
@@ -57,14 +64,14 @@ impl Claims {
         claims
     }
 
-    /// Returns the winning claim: one of this node if there is one, otherwise the last.
+    /// Returns the winning claim: the local node's if it has one, otherwise the latest.
     fn winner(&self, mut claims: impl DoubleEndedIterator<Item = (NodeId, Mac)>) -> Option<(NodeId, Mac)> {
         let last = claims.next_back()?;
         let is_own = |(node, _): &(NodeId, Mac)| *node == self.local;
         if is_own(&last) { Some(last) } else { claims.find(is_own).or(Some(last)) }
     }
 
-    /// Returns true if frames to a MAC address go to this node.
+    /// Returns true if `node` has the winning claim to a MAC address.
     pub(crate) fn has_mac(&self, node: &NodeId, mac: Mac) -> bool {
         self.winner(self.of_mac(mac)) == Some((*node, mac))
     }
@@ -124,10 +131,10 @@ impl Claims {
         }
     }
 
-    /// Notes that a node has a MAC address of its own, or is gone. Nobody takes it from there.
-    pub(super) fn set_node(&mut self, mac: Mac, node: NodeId, is_there: bool) {
+    /// Adds or removes a node's claim to its own MAC address. The claim has the highest possible timestamp.
+    pub(super) fn set_node(&mut self, mac: Mac, node: NodeId, exists: bool) {
         let key = (mac, u64::MAX, node);
-        if is_there {
+        if exists {
             self.macs.insert(key, 1);
         } else {
             self.macs.remove(&key);
@@ -144,52 +151,47 @@ impl Claims {
 
     fn remove(&mut self, node: NodeId, claimed: &Claimed) {
         let Claimed { mac, since_ms, addresses } = claimed;
-        take_one(&mut self.macs, &(*mac, *since_ms, node));
+        decrement(&mut self.macs, &(*mac, *since_ms, node));
         for address in addresses {
-            take_one(&mut self.addresses, &(*address, *since_ms, node, *mac));
+            decrement(&mut self.addresses, &(*address, *since_ms, node, *mac));
         }
     }
 
-    /// The nodes that claim a MAC address, the last one at the end.
+    /// Returns the nodes that claim a MAC address, from the oldest claim to the latest.
     fn of_mac(&self, mac: Mac) -> impl DoubleEndedIterator<Item = (NodeId, Mac)> {
-        let all = (mac, 0, LEAST_NODE)..=(mac, u64::MAX, GREATEST_NODE);
+        let all = (mac, 0, MIN_NODE)..=(mac, u64::MAX, MAX_NODE);
         self.macs.range(all).map(|((mac, _, node), _)| (*node, *mac))
     }
 
-    /// The nodes that claim an IP address, each with the MAC address that has it there.
+    /// Returns the nodes that claim an IP address, each with the claiming MAC address, from the oldest claim to the
+    /// latest.
     pub(crate) fn of_address(&self, address: IpAddr) -> impl DoubleEndedIterator<Item = (NodeId, Mac)> {
-        let all = (address, 0, LEAST_NODE, LEAST_MAC)..=(address, u64::MAX, GREATEST_NODE, GREATEST_MAC);
+        let all = (address, 0, MIN_NODE, MIN_MAC)..=(address, u64::MAX, MAX_NODE, MAX_MAC);
         self.addresses.range(all).map(|((_, _, node, mac), _)| (*node, *mac))
     }
 
-    /// When one of these addresses was claimed last by a pod.
+    /// Returns the time of the latest claim by a pod to any of these addresses.
     fn last(&self, mac: Mac, addresses: &[IpAddr]) -> Option<u64> {
-        let of_mac = self.macs.range((mac, 0, LEAST_NODE)..(mac, u64::MAX, LEAST_NODE)).next_back();
+        let of_mac = self.macs.range((mac, 0, MIN_NODE)..(mac, u64::MAX, MIN_NODE)).next_back();
         let of_mac = of_mac.map(|((_, since_ms, _), _)| *since_ms);
         let of_addresses = addresses.iter().filter_map(|address| {
-            let all = (*address, 0, LEAST_NODE, LEAST_MAC)..(*address, u64::MAX, LEAST_NODE, LEAST_MAC);
+            let all = (*address, 0, MIN_NODE, MIN_MAC)..(*address, u64::MAX, MIN_NODE, MIN_MAC);
             self.addresses.range(all).next_back().map(|((_, since_ms, ..), _)| *since_ms)
         });
         of_mac.into_iter().chain(of_addresses).max()
     }
 
-    /// All claims to MAC addresses, those to one address together and in order.
+    /// Returns all claims to MAC addresses, grouped by address and ordered by time.
     fn macs(&self) -> impl Iterator<Item = (Mac, NodeId)> {
         self.macs.keys().map(|(mac, _, node)| (*mac, *node))
     }
 }
 
-fn take_one<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, u32>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
         if *count == 0 {
             counts.remove(key);
         }
     }
-}
-
-/// The addresses whose claims have changed, so that another claimant may have won.
-pub(crate) struct MovedClaims {
-    pub(crate) macs: BTreeSet<Mac>,
-    pub(crate) addresses: BTreeSet<IpAddr>,
 }

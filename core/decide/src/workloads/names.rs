@@ -27,10 +27,10 @@ impl NameIndex {
         old: Option<&PublishedEndpoint>,
         new: Option<&PublishedEndpoint>,
     ) {
-        for name in new.into_iter().flat_map(|new| found_by(&new.pod, &new.names)) {
+        for name in new.into_iter().flat_map(|new| dns_names(&new.pod, &new.names)) {
             *self.0.entry((name.clone(), node)).or_default() += 1;
         }
-        for name in old.into_iter().flat_map(|old| found_by(&old.pod, &old.names)) {
+        for name in old.into_iter().flat_map(|old| dns_names(&old.pod, &old.names)) {
             if let Entry::Occupied(mut count) = self.0.entry((name.clone(), node)) {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
@@ -41,13 +41,13 @@ impl NameIndex {
     }
 }
 
-/// The names of a container beside that of its pod.
+/// Returns a container's DNS names other than its pod name.
 pub(crate) fn other_names(endpoint: &Endpoint) -> &[Name] {
     endpoint.container.as_ref().map(|container| container.names.as_slice()).unwrap_or_default()
 }
 
-/// The names by which containers find a pod.
-pub(crate) fn found_by<'a>(pod: &'a PodName, others: &'a [Name]) -> impl Iterator<Item = &'a Name> {
+/// Returns all DNS names of a pod. Only pods in the namespace of Docker and podman containers have any.
+pub(crate) fn dns_names<'a>(pod: &'a PodName, others: &'a [Name]) -> impl Iterator<Item = &'a Name> {
     let is_found = pod.namespace.as_str() == NAMESPACE;
     [&pod.name].into_iter().chain(others).filter(move |_| is_found)
 }

@@ -1,4 +1,4 @@
-//! What BGP is to do on this node: with whom it speaks, and what it announces.
+//! Computes this node's BGP configuration: the speaker's settings, its peers, and the prefixes that it announces.
 
 pub(crate) mod filters;
 pub(crate) mod gaps;
@@ -22,128 +22,130 @@ use crate::bgp::sessions::Sessions;
 use crate::lower::learned_route;
 use crate::{Choice, PeerRoutes, Scope, World};
 
-/// After how many seconds without a message a peer is taken to be dead.
+/// The BGP hold time: a peer is considered down after this many seconds without a message.
 const HOLD_TIME: u16 = 90;
 
-/// For how many seconds peers keep this node's routes while its agent restarts.
+/// The graceful restart time: peers keep this node's routes for this many seconds while its agent restarts.
 const RESTART_TIME: u16 = 120;
 
-/// The most blocks that a node may announce.
+/// Maximum number of prefixes accepted from another node in the node-to-node mesh.
 const MAX_BLOCKS: usize = 10_000;
 
-/// How often BFD sends a packet to each peer.
+/// The base interval between BFD packets to each peer.
 const BFD_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many packets have to be missing until BFD has failed.
+/// Number of consecutive BFD packets that must be lost before the peer is considered down.
 const BFD_MULTIPLIER: NonZeroU8 = NonZeroU8::new(3).unwrap();
 
-/// For every so many nodes the interval between them grows by another [`BFD_INTERVAL`], so that a node never sends more
-/// packets a second than with this number.
-const BFD_NODES: usize = 100;
+/// The BFD interval between nodes grows by one [`BFD_INTERVAL`] per this many nodes. This bounds a node's total BFD
+/// packet rate, whatever the cluster's size.
+const BFD_NODES_PER_STEP: usize = 100;
 
-/// The label with which Kubernetes keeps a node out of load balancing ("Well-Known Labels, Annotations and Taints").
-const NO_SERVICES: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The Kubernetes label that excludes a node from load balancing ("Well-Known Labels, Annotations and Taints").
+const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// A router to speak with, and which of its routes are used.
+/// The configuration of one BGP peer, which is another node or an external router.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BgpPeer {
-    /// How to speak with it, without the password.
+    /// The session's settings, except for the password.
     pub config: PeerConfig,
-    /// Where its password is, if it has one.
+    /// The Secret that holds the session's password, if there is one.
     pub password: Option<SecretKeyRef>,
-    /// Which routes it may announce.
+    /// Limits on the routes that are accepted from the peer.
     pub bounds: Bounds,
-    /// How BFD watches it, if it does.
+    /// The BFD settings, or `None` if BFD is off for this peer.
     pub bfd: Option<Watch>,
 }
 
 impl BgpPeer {
-    /// A peer that may announce this many prefixes: everything but a default route.
+    /// Returns a peer that may announce up to `max_prefixes` prefixes of any range, except a default route.
     fn new(asn: Asn, max_prefixes: usize) -> BgpPeer {
         let config = PeerConfig::new(asn, max_prefixes);
         let allowed = Family::ALL.map(Cidr::everything).to_vec();
-        // The speaker ends the session at the limit, and begins it again.
+        // The routing table needs no prefix limit, because the speaker restarts a session that exceeds `max_prefixes`.
         let bounds = Bounds { allowed, default_route: false, max_prefixes: usize::MAX };
         BgpPeer { config, password: None, bounds, bfd: None }
     }
 
-    /// A router outside of the cluster.
+    /// Returns the peer for an external router that a network lists.
     fn router(router: &BgpRouter) -> BgpPeer {
         let mut peer = BgpPeer::new(router.as_number.get(), router.max_prefixes as usize);
         peer.config.ttl_security = router.ttl_security;
         peer.config.role = router.local_role.map(role);
         peer.password = router.password.as_ref().map(|source| source.secret_key_ref.clone());
-        peer.bfd = router.bfd.then(|| watch(BFD_INTERVAL, false));
+        peer.bfd = router.bfd.then(|| bfd_watch(BFD_INTERVAL, false));
         peer
     }
 }
 
-/// What this node knows of the routes that it learns, whoever announces them.
+/// The local information needed to turn a learned prefix into a kernel route, regardless of which peer announced it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteFacts {
-    /// The addresses that it calls pods from, by their range.
+    /// For each pod range, the source address that this node uses for its own traffic to that range.
     sources: Vec<(Cidr, IpAddr)>,
-    /// Nodes whose links take smaller packets than this one's, by their addresses.
+    /// The MTUs of nodes whose MTU is smaller than this node's, by node address.
     mtus: BTreeMap<IpAddr, Mtu>,
     /// Pools with encrypted traffic, each with the shortest prefix length at which a learned route would bypass the encryption.
     encrypted: Vec<(Cidr, u8)>,
 }
 
 impl RouteFacts {
-    /// Whether a learned route to this prefix would take packets between pods out of their encryption. Such a route is not used.
+    /// Returns true if a learned route to this prefix would make pod traffic bypass encryption. Such a route is not
+    /// installed.
     pub fn bypasses_encryption(&self, dst: &Cidr) -> bool {
         self.encrypted.iter().any(|(pool, shortest)| pool.covers(dst) && dst.length() >= *shortest)
     }
 
-    /// The route to a prefix that a routing protocol has learned.
+    /// Returns the kernel route for a learned prefix, with its source address and MTU.
     pub fn route(&self, dst: Cidr, next_hops: NextHops) -> Route {
         let source = self.sources.iter().find(|(range, _)| range.covers(&dst)).map(|(_, source)| *source);
         let mtu = next_hops.iter().filter_map(|hop| self.mtus.get(&hop.gateway)).min().copied();
-        // IPv6 knows no less (RFC 8200, section 5).
-        let least = if dst.family() == Family::Ipv6 { mtu.map(|mtu| mtu.max(Mtu::IPV6_MIN)) } else { mtu };
-        learned_route(dst, next_hops, source, least)
+        // IPv6 requires an MTU of at least 1280 (RFC 8200, section 5).
+        let mtu = if dst.family() == Family::Ipv6 { mtu.map(|mtu| mtu.max(Mtu::IPV6_MIN)) } else { mtu };
+        learned_route(dst, next_hops, source, mtu)
     }
 }
 
-/// How this node presents itself; None if no network's routes are told by BGP, or the node has no address.
+/// Returns the settings of this node's BGP speaker, or `None` if no network uses BGP or the node has no address.
 pub fn bgp_speaker(world: &World) -> Option<SpeakerConfig> {
-    let usual = sessions::default_asn(world)?;
+    let default_asn = sessions::default_asn(world)?;
     let own = world.local.node().filter(|own| !own.addresses.is_empty())?;
-    let (part, router_id) = (sessions::settings_of(world, &own, usual), router_id(&own));
+    let (settings, router_id) = (sessions::settings_of(world, &own, default_asn), router_id(&own));
     Some(SpeakerConfig {
-        asn: part.asn,
+        asn: settings.asn,
         router_id,
-        cluster_id: part.cluster.unwrap_or(router_id),
+        cluster_id: settings.cluster.unwrap_or(router_id),
         addresses: own.addresses.iter().map(InterfaceAddress::address).collect(),
         hold_time: HOLD_TIME,
         restart_time: RESTART_TIME,
     })
 }
 
-/// With whom it speaks: the other nodes, and the routers that networks and BGPPeers name.
+/// Returns this node's BGP peers by address: other nodes, and the routers listed in networks and BGPPeer objects.
 pub fn bgp_peers(world: &World) -> BTreeMap<IpAddr, BgpPeer> {
     let own = world.local.node().filter(|own| !own.addresses.is_empty());
-    let Some((own, usual)) = own.zip(sessions::default_asn(world)) else { return BTreeMap::new() };
-    Sessions::new(world, &own, usual).all()
+    let Some((own, default_asn)) = own.zip(sessions::default_asn(world)) else { return BTreeMap::new() };
+    Sessions::new(world, &own, default_asn).all()
 }
 
-/// The routers outside that nodes speak with, whoever names them and for whichever nodes.
+/// Returns the addresses of the routers listed in networks and BGPPeer objects, including those that only other nodes
+/// peer with.
 pub(crate) fn bgp_routers(world: &World) -> impl Iterator<Item = IpAddr> {
-    let of_networks =
+    let from_networks =
         world.networks.with_bgp(&world.local).flat_map(|(_, bgp)| &bgp.peers).map(|router| router.address);
-    let is_spoken = world.networks.with_bgp(&world.local).next().is_some();
-    let written = world.objects.all::<calico::BgpPeer>().filter_map(|peer| peer.spec.peer_ip);
-    of_networks.chain(written.filter(move |_| is_spoken).map(|PeerAddress(address)| address))
+    let uses_bgp = world.networks.with_bgp(&world.local).next().is_some();
+    let from_objects = world.objects.all::<calico::BgpPeer>().filter_map(|peer| peer.spec.peer_ip);
+    from_networks.chain(from_objects.filter(move |_| uses_bgp).map(|PeerAddress(address)| address))
 }
 
-/// The routers outside that are on no network of the uplink: other links may have them.
+/// Returns the routers that are not in a subnet of the uplink. The agent looks for them on the node's other interfaces.
 pub fn routers_off_uplink(world: &World) -> Vec<IpAddr> {
     let own = || world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
     let is_off = |router: &IpAddr| !own().any(|own| own.network().contains(*router));
     bgp_routers(world).filter(is_off).collect()
 }
 
-/// What this node announces: its blocks, and the ranges of Services.
+/// Returns the prefixes that this node announces, with their communities: its address blocks and the Service ranges.
 pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
     let own = world.objects.bgp_configuration(&format!("{OF_NODE}{}", world.local.name()));
     let own = own.filter(|own| !own.prefix_advertisements.is_empty());
@@ -158,18 +160,21 @@ pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
     prefixes.map(|prefix| (prefix, communities(&prefix))).collect()
 }
 
-/// Whether routers outside can send packets for some of this node's prefixes to other nodes.
+/// Returns true if external routers can fail over to other nodes for some of this node's prefixes, namely the Service
+/// ranges.
 pub fn has_bgp_stand_in(world: &World) -> bool {
     let has_router = bgp_routers(world).next().is_some();
     has_router && world.peers.iter().next().is_some() && announced_services(world).next().is_some()
 }
 
-/// The ranges of Services, and addresses in them that have an endpoint here only, unless routers outside must not send this node
-/// what is for them.
+/// Returns the Service prefixes to announce: the configured ranges, and a host route for each Service address in them
+/// that has `externalTrafficPolicy: Local` and an endpoint on this node. Returns nothing if this node is excluded from
+/// load balancing.
 fn announced_services(world: &World) -> impl Iterator<Item = Cidr> {
-    let is_left_out =
-        |own: &Node| world.objects.node_labels(own).get(NO_SERVICES).is_some_and(|it| it == "true");
-    let own = world.local.node().filter(|own| !is_left_out(own));
+    let is_excluded = |own: &Node| {
+        world.objects.node_labels(own).get(EXCLUDE_FROM_LOAD_BALANCERS).is_some_and(|it| it == "true")
+    };
+    let own = world.local.node().filter(|own| !is_excluded(own));
     let configuration = own.and_then(|_| world.objects.bgp_configuration(GLOBAL));
     let ranges = move || configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges);
     let is_announced = move |address: &&IpAddr| ranges().any(|range| range.contains(**address));
@@ -177,18 +182,21 @@ fn announced_services(world: &World) -> impl Iterator<Item = Cidr> {
     configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges).chain(local)
 }
 
-/// The blocks of another node to which routes come by BGP, and not from here, each with its next hop as the store has it.
+/// Returns the blocks of another node whose routes are learned over BGP instead of being installed from the store's
+/// data. Each comes with the next hop that the store's data implies.
 pub fn bgp_blocks_of(world: &World, node: &NodeId) -> Vec<(Cidr, NextHop)> {
     if world.networks.with_bgp(&world.local).next().is_none() {
         return Vec::new();
     }
     let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(*node)).choice else { return Vec::new() };
-    let learned = choice.routes.iter().filter(|reach| reach.is_learned(&reach.selected));
-    let by = |reach: &PeerRoutes| NextHop::new(reach.selected.underlay.remote, reach.uplink.clone());
-    learned.flat_map(|reach| reach.blocks.iter().map(move |(block, _)| (*block, by(reach)))).collect()
+    let learned = choice.routes.iter().filter(|routes| routes.is_learned(&routes.selected));
+    let next_hop = |routes: &PeerRoutes| NextHop::new(routes.selected.underlay.remote, routes.uplink.clone());
+    learned
+        .flat_map(|routes| routes.blocks.iter().map(move |(block, _)| (*block, next_hop(routes))))
+        .collect()
 }
 
-/// What this node knows of the routes that it learns.
+/// Collects the information needed to turn learned prefixes into kernel routes.
 pub fn route_facts(world: &World) -> RouteFacts {
     let mut sources = Vec::new();
     for (network, _) in world.networks.with_bgp(&world.local) {
@@ -209,9 +217,9 @@ pub fn route_facts(world: &World) -> RouteFacts {
     RouteFacts { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
 }
 
-/// A role as the speaker knows it.
-fn role(written: BgpRole) -> Role {
-    match written {
+/// Converts a network's BGP role (RFC 9234) to the speaker's type.
+fn role(configured: BgpRole) -> Role {
+    match configured {
         BgpRole::Provider => Role::Provider,
         BgpRole::Customer => Role::Customer,
         BgpRole::Peer => Role::Peer,
@@ -220,29 +228,33 @@ fn role(written: BgpRole) -> Role {
     }
 }
 
-/// How BFD watches a peer. Only of nodes it is known that their kernel forwards packets while their agent restarts.
-fn watch(interval: Duration, is_node: bool) -> Watch {
+/// Returns the BFD settings for a peer. If the peer is a node, its kernel keeps forwarding while its agent restarts, so
+/// it counts as down only if its kernel does not answer either. External routers give no such guarantee.
+fn bfd_watch(interval: Duration, is_node: bool) -> Watch {
     Watch { timing: Timing { interval, multiplier: BFD_MULTIPLIER }, asks_kernel: is_node }
 }
 
-/// How often nodes send each other BFD packets, with so many others.
+/// Returns the interval between BFD packets for a node that has `nodes` other nodes in its cluster.
 fn bfd_interval(nodes: usize) -> Duration {
-    BFD_INTERVAL * (1 + u32::try_from(nodes / BFD_NODES).unwrap_or_default())
+    BFD_INTERVAL * (1 + u32::try_from(nodes / BFD_NODES_PER_STEP).unwrap_or_default())
 }
 
-/// The address of a node by which this one speaks with it: of the first family that both have.
+/// Returns the peer node's address for a BGP session, from the first family in which both nodes have distinct
+/// addresses.
 fn session_address(own: &Node, peer: &Node) -> Option<IpAddr> {
-    let mut ends = Family::ALL.into_iter().filter_map(|family| own.address(family).zip(peer.address(family)));
-    ends.find(|(here, there)| here != there).map(|(_, there)| there)
+    let mut pairs =
+        Family::ALL.into_iter().filter_map(|family| own.address(family).zip(peer.address(family)));
+    pairs.find(|(local, remote)| local != remote).map(|(_, remote)| remote)
 }
 
-/// A BGP identifier: the node's IPv4 address, or one made of its id.
+/// Returns the BGP identifier: the node's IPv4 address, or else a value derived from its node ID.
 fn router_id(own: &Node) -> Ipv4Addr {
     match own.address(Family::Ipv4) {
         Some(IpAddr::V4(address)) => address,
         _ => {
             let [a, b, c, d, ..] = *own.id.bytes();
-            // RFC 6286 allows every number but 0. Older releases of FRR refuse what is no address of a host.
+            // RFC 6286 allows any nonzero value, but older releases of FRR reject one that is not a valid unicast
+            // address.
             let first = if matches!(a, 1..=126 | 128..=223) { a } else { (a & 31) | 32 };
             Ipv4Addr::new(first, b, c, d)
         }
@@ -254,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_learned_route_knows_its_source_and_what_its_router_takes() {
+    fn learned_route_gets_source_address_and_next_hop_mtu() {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let small: Mtu = 1400.try_into().unwrap();
         let facts = RouteFacts {
@@ -262,8 +274,8 @@ mod tests {
             mtus: BTreeMap::from([(address("192.0.2.2"), small)]),
             encrypted: Vec::new(),
         };
-        let route = |to: &str, by: &str| {
-            let hop = NextHop::new(address(by), "eth0".parse().unwrap());
+        let route = |to: &str, via: &str| {
+            let hop = NextHop::new(address(via), "eth0".parse().unwrap());
             facts.route(to.parse().unwrap(), hop.into())
         };
         let pods = route("10.244.1.0/26", "192.0.2.2");
@@ -287,24 +299,24 @@ mod tests {
     }
 
     #[test]
-    fn nodes_speak_by_the_first_family_that_both_have() {
+    fn session_uses_first_common_address_family() {
         let own = node(1, &["192.0.2.1/24", "2001:db8::1/64"]);
         let address = |addresses: &[&str]| session_address(&own, &node(2, addresses));
         assert_eq!(address(&["192.0.2.2/24", "2001:db8::2/64"]), "192.0.2.2".parse().ok());
         assert_eq!(address(&["2001:db8::2/64"]), "2001:db8::2".parse().ok());
-        assert_eq!(address(&["192.0.2.1/24"]), None, "it names this node's own address");
+        assert_eq!(address(&["192.0.2.1/24"]), None, "the peer has this node's own address");
     }
 
     #[test]
-    fn bfd_costs_no_more_with_many_nodes() {
+    fn bfd_interval_grows_with_node_count() {
         assert_eq!([2, 99, 100, 1000].map(bfd_interval), [1, 1, 2, 11].map(|times| BFD_INTERVAL * times));
     }
 
     #[test]
-    fn a_node_without_ipv4_has_an_identifier_too() {
+    fn router_id_is_derived_from_node_id_without_ipv4() {
         assert_eq!(router_id(&node(1, &["192.0.2.1/24"])), Ipv4Addr::new(192, 0, 2, 1));
-        let made = |number| router_id(&node(number, &["2001:db8::1/64"])).octets();
-        assert_eq!(made(3), [3; 4]);
-        assert_eq!([0, 127, 224, 255].map(|number| made(number)[0]), [32, 63, 32, 63], "a host's address");
+        let derived = |number| router_id(&node(number, &["2001:db8::1/64"])).octets();
+        assert_eq!(derived(3), [3; 4]);
+        assert_eq!([0, 127, 224, 255].map(|number| derived(number)[0]), [32, 63, 32, 63], "must be unicast");
     }
 }

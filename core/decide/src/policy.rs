@@ -1,4 +1,8 @@
-//! Network policy: the connection between the World and the policy compiler in `tartan-policy`, and the kernel rows that result.
+//! Network policy: connects the World to the policy compiler in `tartan-policy`, and converts the compiler's output
+//! into kernel rows.
+//!
+//! Start with [`state`], which feeds the compiler, and [`table`], which reads its output. The documentation of
+//! `tartan-policy` explains the terms identity, port class and peer set.
 
 pub(crate) mod aliases;
 pub(crate) mod endpoints;

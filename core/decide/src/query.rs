@@ -1,15 +1,15 @@
 //! Read-only functions of the [`World`]: the answers to CLI commands, and the configuration of the agent's components.
 
-pub(crate) mod calls;
 pub(crate) mod check;
 pub(crate) mod denials;
-pub(crate) mod ends;
 pub(crate) mod explain;
 pub(crate) mod forecast;
 pub(crate) mod forwarding;
-pub(crate) mod places;
+pub(crate) mod proxy;
 pub(crate) mod report;
+pub(crate) mod resolve;
 pub(crate) mod survey;
+pub(crate) mod topology;
 
 pub use crate::bgp::gaps::{bgp_warnings, bypassed_filters, missing_session, missing_sessions};
 pub use crate::bgp::{
@@ -27,7 +27,6 @@ pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_device
 pub use crate::paths::sleeve::sleeve_setup;
 pub use crate::paths::{ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear};
 pub use crate::segment::{datapath, stations};
-pub use calls::{answer_proxy, asks_about_calls, proxied, reached_by_calls};
 pub use check::differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_calls};
 pub use explain::explain;
@@ -35,6 +34,7 @@ pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
     unmatched_selectors,
 };
+pub use proxy::{answer_proxy, asks_about_calls, proxied, reached_by_calls};
 pub use report::{
     added, desired_state, has_object, pods_without_interface, report_endpoints, report_ipam, report_networks,
     report_nodes, report_peers, report_route, report_routes, report_uplink, worst,

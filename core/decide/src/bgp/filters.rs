@@ -1,4 +1,4 @@
-//! BGPFilters as the speaker takes them.
+//! Converts Calico's BGPFilter objects into the BGP speaker's route filters.
 
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Operation, PeerKind, Rule};
 use tartan_bgp::{AnyCommunity, Community, LargeCommunity};
@@ -8,33 +8,32 @@ use tartan_objects::calico::{
     PeerType, RouteSource,
 };
 
-/// The filters of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Filters {
-    /// For routes from the peer.
+    /// Applies to routes received from the peer.
     pub(super) import: Filter,
-    /// For routes to it.
+    /// Applies to routes sent to the peer.
     pub(super) export: Filter,
 }
 
 impl Filters {
-    /// What stands for a filter that is missing: no route passes by mistake.
-    pub(super) fn closed() -> Filters {
-        let closed = Filter { rules: vec![Rule::new(Action::Reject)] };
-        Filters { import: closed.clone(), export: closed }
+    /// Returns filters that reject every route. They replace a missing BGPFilter, so that no route passes by mistake.
+    pub(super) fn reject_all() -> Filters {
+        let reject = Filter { rules: vec![Rule::new(Action::Reject)] };
+        Filters { import: reject.clone(), export: reject }
     }
 }
 
 impl From<&BgpFilterSpec> for Filters {
     fn from(spec: &BgpFilterSpec) -> Filters {
         let filter = |rules: Vec<(Family, &FilterRule)>| Filter {
-            rules: rules.into_iter().map(|(family, written)| rule(family, written)).collect(),
+            rules: rules.into_iter().map(|(family, rule_spec)| rule(family, rule_spec)).collect(),
         };
         Filters { import: filter(spec.import().collect()), export: filter(spec.export().collect()) }
     }
 }
 
-/// A community as the speaker knows it.
+/// Converts a community to the speaker's type.
 pub(super) fn community(value: CommunityValue) -> AnyCommunity {
     match value {
         CommunityValue::Plain(a, b) => AnyCommunity::Plain(Community((u32::from(a) << 16) | u32::from(b))),
@@ -42,37 +41,37 @@ pub(super) fn community(value: CommunityValue) -> AnyCommunity {
     }
 }
 
-fn rule(family: Family, written: &FilterRule) -> Rule {
-    let (operator, range) = match written.match_operator.zip(written.cidr) {
+fn rule(family: Family, spec: &FilterRule) -> Rule {
+    let (operator, range) = match spec.match_operator.zip(spec.cidr) {
         Some((MatchOperator::Equal, range)) => (CidrOperator::Equal, range),
         Some((MatchOperator::NotEqual, range)) => (CidrOperator::NotEqual, range),
         Some((MatchOperator::In, range)) => (CidrOperator::In, range),
         Some((MatchOperator::NotIn, range)) => (CidrOperator::NotIn, range),
-        // The speaker has one filter for both families.
+        // The speaker uses one filter for both families, so a rule without a CIDR must be limited to its own family.
         None => (CidrOperator::In, Cidr::everything(family)),
     };
     Rule {
         cidr: Some((operator, range)),
-        lengths: written
+        lengths: spec
             .prefix_length
             .map(|length| length.min.unwrap_or(range.length())..=length.max.unwrap_or(family.bits())),
-        learned_only: written.source == Some(RouteSource::RemotePeers),
-        peer: written.peer_type.map(|kind| match kind {
+        learned_only: spec.source == Some(RouteSource::RemotePeers),
+        peer: spec.peer_type.map(|kind| match kind {
             PeerType::Internal => PeerKind::Internal,
             PeerType::External => PeerKind::External,
         }),
-        community: written.communities.as_ref().and_then(|all| all.values.first().copied()).map(community),
-        as_path_prefix: written.as_path_prefix.iter().copied().map(AsNumber::get).collect(),
-        action: match written.action {
+        community: spec.communities.as_ref().and_then(|all| all.values.first().copied()).map(community),
+        as_path_prefix: spec.as_path_prefix.iter().copied().map(AsNumber::get).collect(),
+        action: match spec.action {
             FilterAction::Accept => Action::Accept,
             FilterAction::Reject => Action::Reject,
         },
-        operations: written.operations.iter().map(operation).collect(),
+        operations: spec.operations.iter().map(operation).collect(),
     }
 }
 
-fn operation(written: &FilterOperation) -> Operation {
-    match written {
+fn operation(spec: &FilterOperation) -> Operation {
+    match spec {
         FilterOperation::AddCommunity { value } => Operation::AddCommunity(community(*value)),
         FilterOperation::PrependAsPath { prefix } => {
             Operation::PrependAsPath(prefix.iter().copied().map(AsNumber::get).collect())
@@ -96,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_says_the_same_to_the_speaker() {
+    fn every_rule_field_is_converted() {
         let filters = filters(
             "exportV4: [{action: Accept, cidr: 10.0.0.0/8, matchOperator: In, prefixLength: {max: 26}, \
              source: RemotePeers, peerType: iBGP, communities: {values: [\"1:2\"]}, asPathPrefix: [65001], \
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_without_a_range_is_about_its_family() {
+    fn rule_without_cidr_matches_its_whole_family() {
         let filters = filters("importV4: [{action: Reject}], importV6: [{action: Accept}]");
         let rule = |range: &str, action| {
             let cidr = Some((CidrOperator::In, range.parse().unwrap()));

@@ -1,4 +1,5 @@
-//! What the objects for BGP leave out: sessions between nodes, the nodes that a BGPPeer is about, and addresses of a router.
+//! Detects gaps in the BGP configuration: nodes without a session, BGPPeer objects that match no node, and routers
+//! whose filters can be bypassed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,8 +15,8 @@ use crate::bgp::sessions;
 use crate::ipam::request;
 use crate::{Condition, World, bgp};
 
-/// The kinds that only have an effect if a network uses BGP.
-const NEED_BGP: [ObjectKind; 5] = [
+/// The object kinds that have an effect only if a network uses BGP.
+const BGP_ONLY_KINDS: [ObjectKind; 5] = [
     ObjectKind::BgpConfiguration,
     ObjectKind::BgpPeer,
     ObjectKind::IpPool,
@@ -23,28 +24,28 @@ const NEED_BGP: [ObjectKind; 5] = [
     ObjectKind::IpamConfiguration,
 ];
 
-/// Why no object sets up a BGP session between this node and another one.
+/// The reason why no BGP session is configured between this node and another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SessionGap {
-    /// Nodes speak only with those that BGPPeers name.
+    /// The node-to-node mesh is disabled, so only BGPPeer objects create sessions.
     #[error(
         "the mesh between nodes is off, and no BGPPeer sets one up; apply one with a peerSelector, or set nodeToNodeMeshEnabled: true in BGPConfiguration default"
     )]
     MeshOff,
-    /// This node has left the mesh.
+    /// This node is a route reflector, and therefore not in the mesh.
     #[error(
         "this node is a route reflector and so not part of the mesh, and no BGPPeer sets one up; apply one whose peerSelector selects this node"
     )]
     ThisReflects,
-    /// The other node has.
+    /// The other node is a route reflector, and therefore not in the mesh.
     #[error(
         "route reflectors are not part of the mesh, and no BGPPeer sets one up; apply one whose peerSelector selects them"
     )]
     PeerReflects,
 }
 
-/// Returns what a person should know of the objects for BGP although this node does what they say. `is_reached` tells
-/// whether routes lead to all pods of a node.
+/// Returns warnings about a BGP configuration that is valid but probably not what the user intended. `is_reached`
+/// returns true if this node has routes to all pods of the given node.
 pub fn bgp_warnings(world: &World, is_reached: impl Fn(&NodeId) -> bool) -> Vec<Condition> {
     if !world.local.in_sync() || world.networks.with_bgp(&world.local).next().is_none() {
         return Vec::new();
@@ -53,8 +54,8 @@ pub fn bgp_warnings(world: &World, is_reached: impl Fn(&NodeId) -> bool) -> Vec<
     no_session.into_iter().chain(idle_peers(world)).chain(request::namespaces_without_pool(world)).collect()
 }
 
-/// Finds routers that BGPPeers filter by one address, and not by another one that this node speaks with. Each router is given
-/// by these addresses.
+/// Returns a warning for each router that has a BGP filter on one of its addresses but not on another. Each item of
+/// `routers` lists the addresses at which this node has sessions with one router.
 pub fn bypassed_filters<'a>(world: &World, routers: impl Iterator<Item = &'a Vec<IpAddr>>) -> Vec<Condition> {
     let labels = world.local.labels(&world.objects);
     let is_filtered = |address: &IpAddr| {
@@ -72,24 +73,24 @@ pub fn bypassed_filters<'a>(world: &World, routers: impl Iterator<Item = &'a Vec
     routers.filter_map(bypassed).collect()
 }
 
-/// Returns why this node learns no routes to the pods of another one, if no object sets up a session for them.
+/// Returns a warning if no session is configured over which this node could learn the routes to another node's pods.
 pub fn missing_session(world: &World, node: &NodeId) -> Option<Condition> {
     let (node, neighbors) = (world.peers.get(node)?, Neighbors::of(world)?);
-    let is_missing = !neighbors.has(node);
+    let is_missing = !neighbors.covers(node);
     is_missing.then(|| Condition::NoSession { nodes: Names::of([&node.name]), reason: neighbors.gap })
 }
 
-/// Returns the nodes with which no object sets up the session that this one needs, and says why. `is_reached` tells whether
-/// routes lead to all pods of a node.
+/// Returns the nodes with which this node needs a session but has none configured, and a warning that gives the reason.
+/// `is_reached` returns true if this node has routes to all pods of the given node.
 pub fn missing_sessions(
     world: &World,
     is_reached: impl Fn(&NodeId) -> bool,
 ) -> Option<(BTreeSet<NodeId>, Condition)> {
     let neighbors = Neighbors::of(world)?;
     let missing = world.peers.iter().filter(|node| {
-        // Routers outside may pass on the routes of nodes, and only their routes tell.
-        let is_passed_on = || neighbors.has_routers && is_reached(&node.id);
-        !neighbors.has(node) && !bgp::bgp_blocks_of(world, &node.id).is_empty() && !is_passed_on()
+        // External routers may relay the routes of other nodes. Only the learned routes show whether they do.
+        let is_relayed = || neighbors.has_routers && is_reached(&node.id);
+        !neighbors.covers(node) && !bgp::bgp_blocks_of(world, &node.id).is_empty() && !is_relayed()
     });
     let missing: Vec<&Node> = missing.collect();
     let nodes = Names::of(missing.iter().map(|node| &node.name));
@@ -99,7 +100,7 @@ pub fn missing_sessions(
 
 /// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
 pub(crate) fn idle_bgp(world: &World) -> Vec<Condition> {
-    let count: usize = NEED_BGP.into_iter().map(|kind| world.objects.count(kind)).sum();
+    let count: usize = BGP_ONLY_KINDS.into_iter().map(|kind| world.objects.count(kind)).sum();
     if !world.local.in_sync() || world.networks.is_empty() || count == 0 {
         return Vec::new();
     }
@@ -113,7 +114,7 @@ pub(crate) fn idle_bgp(world: &World) -> Vec<Condition> {
     missing.map(|(peer, filter)| Condition::NoFilter { peer, filter }).collect()
 }
 
-/// BGPPeers without effect, most often because of a typing error.
+/// Returns warnings about BGPPeer objects that match no node, usually because of a typo.
 fn idle_peers(world: &World) -> Vec<Condition> {
     if world.objects.count(ObjectKind::BgpPeer) == 0 {
         return Vec::new();
@@ -125,7 +126,7 @@ fn idle_peers(world: &World) -> Vec<Condition> {
     let nodes: BTreeMap<_, _> = nodes.collect();
     let mut idle: BTreeMap<&'static str, Vec<&Name>> = BTreeMap::new();
     for peer in world.objects.all::<calico::BgpPeer>() {
-        if let Some(key) = idle_key(&peer.spec, &nodes) {
+        if let Some(key) = unmatched_field(&peer.spec, &nodes) {
             idle.entry(key).or_default().push(&peer.metadata.name);
         }
     }
@@ -136,8 +137,8 @@ fn is_reflector(world: &World, node: &NodeName) -> bool {
     world.objects.node(node).is_some_and(|node| node.spec.bgp.route_reflector_cluster_id.is_some())
 }
 
-/// The first key of a BGPPeer that fits none of these nodes.
-fn idle_key(
+/// Returns the name of the first field of a BGPPeer object that matches none of these nodes.
+fn unmatched_field(
     spec: &BgpPeerSpec,
     nodes: &BTreeMap<NodeName, BTreeMap<String, String>>,
 ) -> Option<&'static str> {
@@ -155,23 +156,23 @@ fn idle_key(
     }
 }
 
-/// With whom this node has sessions, where not all nodes have one with each other.
+/// This node's BGP neighbors, in a cluster without a full mesh.
 struct Neighbors {
     own: Node,
     addresses: BTreeSet<IpAddr>,
-    /// Some of them are routers outside.
+    /// True if some neighbors are external routers.
     has_routers: bool,
-    /// Why others are missing.
+    /// The reason why the remaining nodes are not neighbors.
     gap: SessionGap,
 }
 
 impl Neighbors {
-    /// None if this node hears of all others: by the mesh, or by a route reflector.
+    /// Returns `None` if this node learns the routes of all other nodes, through the mesh or a route reflector.
     fn of(world: &World) -> Option<Neighbors> {
         let enabled = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.node_to_node_mesh_enabled);
         let is_meshed = enabled != Some(false);
-        let mut written = world.objects.all::<CalicoNode>();
-        if is_meshed && !written.any(|node| node.spec.bgp.route_reflector_cluster_id.is_some()) {
+        let mut calico_nodes = world.objects.all::<CalicoNode>();
+        if is_meshed && !calico_nodes.any(|node| node.spec.bgp.route_reflector_cluster_id.is_some()) {
             return None;
         }
         let own = world.local.node()?;
@@ -186,7 +187,7 @@ impl Neighbors {
                 }
             }
         }
-        // A router of the nodes' own AS may be a route reflector, too.
+        // An external router in the nodes' own AS may also be a route reflector.
         if routers.values().any(|router| router.config.asn == asn) {
             return None;
         }
@@ -200,8 +201,8 @@ impl Neighbors {
         Some(Neighbors { own, addresses, has_routers: !routers.is_empty(), gap })
     }
 
-    /// Whether a node is one of them, or has no address to speak with.
-    fn has(&self, node: &Node) -> bool {
+    /// Returns true if the node is a neighbor, or has no address at which a session would be possible.
+    fn covers(&self, node: &Node) -> bool {
         session_address(&self.own, node).is_none()
             || node.addresses.iter().any(|address| self.addresses.contains(&address.address()))
     }

@@ -1,4 +1,5 @@
-//! The sessions of this node: with the other nodes, with the routers that networks name, and with the peers of BGPPeers.
+//! Computes this node's BGP sessions from three sources: the node-to-node mesh, the routers that networks list, and
+//! Calico's BGPPeer objects.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,111 +16,86 @@ use tartan_objects::network::Network;
 use tartan_objects::object::ObjectKind;
 
 use super::filters::Filters;
-use super::{BgpPeer, MAX_BLOCKS, bfd_interval, session_address, watch};
+use super::{BgpPeer, MAX_BLOCKS, bfd_interval, bfd_watch, session_address};
 use crate::World;
 
-/// The most prefixes that a peer of a BGPPeer may announce.
+/// Maximum number of prefixes accepted from a peer that a BGPPeer object defines.
 const MAX_PREFIXES: usize = 10_000;
 
-/// The same for a node that is a route reflector: it passes on the blocks of all nodes.
-const MAX_REFLECTED: usize = 1_000_000;
+/// Maximum number of prefixes accepted from a node that is a route reflector, which relays the blocks of all nodes.
+const MAX_REFLECTED_PREFIXES: usize = 1_000_000;
 
-/// For how many seconds other nodes keep this one's routes while its agent does not speak. Nobody else can have its blocks
-/// meanwhile, and if the node itself dies, BFD notices. Routes that a reflector passes on may be outdated much sooner.
+/// The graceful restart time in the node-to-node mesh: other nodes keep this node's routes for this many seconds while
+/// its agent is down. A long time is safe, because no other node can take over the blocks meanwhile, and BFD detects a
+/// failure of the node itself. It is not used with route reflectors, whose relayed routes can become outdated much
+/// sooner.
 const NODE_RESTART_TIME: u16 = 3600;
 
-/// What decides about the sessions of this node.
+/// The inputs from which this node's sessions are computed.
 pub(super) struct Sessions<'a> {
     world: &'a World,
-    own: Speaking<'a>,
-    others: Vec<Speaking<'a>>,
+    own: BgpNode<'a>,
+    others: Vec<BgpNode<'a>>,
     configuration: BgpConfigurationSpec,
-    /// The ranges that pods have addresses from.
-    pods: Vec<Cidr>,
-    /// Those of them that routers outside do not learn.
-    hidden: Vec<Cidr>,
-    /// How BFD watches other nodes, if it does.
+    pod_ranges: Vec<Cidr>,
+    /// The pools that are not announced to external routers.
+    unexported: Vec<Cidr>,
+    /// The BFD settings for sessions with other nodes, or `None` if BFD is off.
     bfd: Option<Watch>,
 }
 
-/// A node that speaks BGP.
-struct Speaking<'a> {
+/// A node with its BGP settings and labels.
+struct BgpNode<'a> {
     node: &'a Node,
-    part: Part,
+    settings: NodeSettings,
     labels: BTreeMap<String, String>,
 }
 
-/// What is special about a node in BGP.
+/// The BGP settings that can differ between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct NodeSettings {
     pub(super) asn: Asn,
-    /// The cluster that it reflects routes for, if it does.
+    /// The cluster ID, if the node is a route reflector (RFC 4456).
     pub(super) cluster: Option<Ipv4Addr>,
 }
 
-/// The AS number of nodes that have none of their own; None if no network's routes are told by BGP.
-pub(crate) fn default_asn(world: &World) -> Option<Asn> {
-    let (_, bgp) = world.networks.with_bgp(&world.local).next()?;
-    let written = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
-    Some(written.map_or_else(|| bgp.as_number.get(), AsNumber::get))
-}
-
-/// A node's part in BGP.
-pub(super) fn settings_of(world: &World, node: &Node, usual: Asn) -> Part {
-    let written = world.objects.node(&node.name).map(|object| &object.spec.bgp);
-    let asn = written.and_then(|bgp| bgp.as_number).map_or(usual, AsNumber::get);
-    Part { asn, cluster: written.and_then(|bgp| bgp.route_reflector_cluster_id) }
-}
-
-/// The ranges that pods have addresses from: pools, and blocks that pods still live in after their pool was removed.
-fn pod_ranges(world: &World) -> Vec<Cidr> {
-    let pools = world.networks.with_bgp(&world.local).flat_map(|(network, _)| network.ranges());
-    let mut ranges: Vec<Cidr> = pools.collect();
-    let blocks =
-        world.networks.with_bgp(&world.local).flat_map(|(network, _)| world.ipam.taken_in(&network.name));
-    let left: Vec<Cidr> =
-        blocks.filter(|block| !ranges.iter().any(|range| range.covers(block))).copied().collect();
-    ranges.extend(left);
-    ranges
-}
-
-/// The pools that routers outside do not learn the routes to.
-fn hidden(network: &Network) -> impl Iterator<Item = Cidr> {
-    network.pool_options.iter().filter(|(_, options)| !options.is_exported).map(|(range, _)| *range)
-}
-
 impl<'a> Sessions<'a> {
-    pub(super) fn new(world: &'a World, own: &'a Node, usual: Asn) -> Sessions<'a> {
-        let speaking = |node: &'a Node| Speaking {
+    pub(super) fn new(world: &'a World, own: &'a Node, default_asn: Asn) -> Sessions<'a> {
+        let bgp_node = |node: &'a Node| BgpNode {
             node,
-            part: settings_of(world, node, usual),
-            // Only BGPPeers look at them.
+            settings: settings_of(world, node, default_asn),
+            // Only the selectors of BGPPeer objects need the labels.
             labels: if world.objects.count(ObjectKind::BgpPeer) == 0 {
                 BTreeMap::new()
             } else {
                 world.objects.node_labels(node)
             },
         };
-        let others: Vec<Speaking<'a>> = world.peers.iter().map(speaking).collect();
+        let others: Vec<BgpNode<'a>> = world.peers.iter().map(bgp_node).collect();
         let has_bfd = world.networks.with_bgp(&world.local).all(|(_, bgp)| bgp.bfd);
         Sessions {
-            own: speaking(own),
+            own: bgp_node(own),
             configuration: world.objects.bgp_configuration(GLOBAL).cloned().unwrap_or_default(),
-            pods: pod_ranges(world),
-            hidden: world.networks.with_bgp(&world.local).flat_map(|(network, _)| hidden(network)).collect(),
-            bfd: has_bfd.then(|| watch(bfd_interval(others.len()), true)),
+            pod_ranges: pod_ranges(world),
+            unexported: world
+                .networks
+                .with_bgp(&world.local)
+                .flat_map(|(network, _)| unexported_pools(network))
+                .collect(),
+            bfd: has_bfd.then(|| bfd_watch(bfd_interval(others.len()), true)),
             others,
             world,
         }
     }
 
-    /// All sessions, by the peer's address.
+    /// Returns all sessions, by peer address.
     pub(super) fn all(&self) -> BTreeMap<IpAddr, BgpPeer> {
         let routers = self.world.networks.with_bgp(&self.world.local).flat_map(|(_, bgp)| &bgp.peers);
-        let routers = routers.map(|router| (router.address, self.completed(BgpPeer::router(router), None)));
+        let routers =
+            routers.map(|router| (router.address, self.with_common_settings(BgpPeer::router(router), None)));
         let mut all: BTreeMap<IpAddr, BgpPeer> = routers.chain(self.mesh()).collect();
-        for (address, mut peer) in self.written() {
-            // BGPPeers have no keys for BFD and roles: what networks say of a router stays.
+        for (address, mut peer) in self.object_sessions() {
+            // A BGPPeer object has no fields for BFD or roles, so keep the values that a network sets for this router.
             if let Some(router) = all.get(&address) {
                 peer.bfd = peer.bfd.or(router.bfd);
                 peer.config.role = router.config.role;
@@ -129,74 +105,77 @@ impl<'a> Sessions<'a> {
         all
     }
 
-    /// Those between all nodes. Route reflectors take no part in them.
+    /// Returns the sessions of the node-to-node mesh. Route reflectors are not part of the mesh.
     fn mesh(&self) -> impl Iterator<Item = (IpAddr, BgpPeer)> {
         let is_enabled = self.configuration.node_to_node_mesh_enabled != Some(false);
-        let is_member = is_enabled && self.own.part.cluster.is_none();
-        let others = self.others.iter().filter(move |other| is_member && other.part.cluster.is_none());
+        let is_member = is_enabled && self.own.settings.cluster.is_none();
+        let others = self.others.iter().filter(move |other| is_member && other.settings.cluster.is_none());
         others.filter_map(move |other| {
-            let mut peer = BgpPeer::new(other.part.asn, MAX_BLOCKS);
+            let mut peer = BgpPeer::new(other.settings.asn, MAX_BLOCKS);
             let password = self.configuration.node_mesh_password.as_ref();
             peer.password = password.map(|source| source.secret_key_ref.clone());
             peer.bfd = self.bfd;
             let restart_time = self.configuration.node_mesh_max_restart_time.map(RestartTime::seconds);
             peer.config.restart_time = Some(restart_time.unwrap_or(NODE_RESTART_TIME));
-            Some((session_address(self.own.node, other.node)?, self.completed(peer, Some(other))))
+            Some((session_address(self.own.node, other.node)?, self.with_common_settings(peer, Some(other))))
         })
     }
 
-    /// Those of BGPPeers. Where several name one peer, those about all nodes win, and then the first by name.
-    fn written(&self) -> BTreeMap<IpAddr, BgpPeer> {
+    /// Returns the sessions that BGPPeer objects define. If several objects define the same peer, one that applies to
+    /// all nodes wins, then the first by name. Reverse sessions have the lowest priority.
+    fn object_sessions(&self) -> BTreeMap<IpAddr, BgpPeer> {
         let mut specs: Vec<&BgpPeerSpec> =
             self.world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec).collect();
         specs.sort_by_key(|spec| spec.node.is_some() || spec.node_selector.is_some());
-        let named = specs.iter().flat_map(|spec| self.named(spec));
-        let reversed = specs.iter().flat_map(|spec| self.reversed(spec));
+        let forward = specs.iter().flat_map(|spec| self.forward_sessions(spec));
+        let reverse = specs.iter().flat_map(|spec| self.reverse_sessions(spec));
         let mut sessions = BTreeMap::new();
-        for (address, peer) in named.chain(reversed) {
+        for (address, peer) in forward.chain(reverse) {
             sessions.entry(address).or_insert(peer);
         }
         sessions
     }
 
-    /// Those that a BGPPeer has this node make.
-    fn named(&self, spec: &BgpPeerSpec) -> Vec<(IpAddr, BgpPeer)> {
+    /// Returns the sessions with a BGPPeer object's peers, if the object applies to this node.
+    fn forward_sessions(&self, spec: &BgpPeerSpec) -> Vec<(IpAddr, BgpPeer)> {
         if !self.own.is_selected(spec) {
             return Vec::new();
         }
         if let Some((PeerAddress(address), asn)) = spec.peer_ip.zip(spec.as_number) {
-            let node = self.others.iter().find(|other| other.has(address));
-            let peer = (!self.own.has(address)).then(|| (address, self.session(spec, asn.get(), node)));
+            let node = self.others.iter().find(|other| other.has_address(address));
+            let peer =
+                (!self.own.has_address(address)).then(|| (address, self.session(spec, asn.get(), node)));
             return peer.into_iter().collect();
         }
         let others = self.others.iter().filter(|other| other.is_peer(spec));
-        let session = |other: &Speaking<'_>| {
+        let session = |other: &BgpNode<'_>| {
             let address = session_address(self.own.node, other.node)?;
-            Some((address, self.session(spec, other.part.asn, Some(other))))
+            Some((address, self.session(spec, other.settings.asn, Some(other))))
         };
         others.filter_map(session).collect()
     }
 
-    /// Those that a BGPPeer has other nodes make with this one.
-    fn reversed(&self, spec: &BgpPeerSpec) -> Vec<(IpAddr, BgpPeer)> {
+    /// Returns the reverse sessions of a BGPPeer object: if this node is one of the object's peers, it needs a session
+    /// with each node that the object applies to.
+    fn reverse_sessions(&self, spec: &BgpPeerSpec) -> Vec<(IpAddr, BgpPeer)> {
         if spec.reverse_peering == Some(ReversePeering::Manual) || !self.own.is_peer(spec) {
             return Vec::new();
         }
         let others = self.others.iter().filter(|other| other.is_selected(spec));
-        let session = |other: &Speaking<'_>| {
+        let session = |other: &BgpNode<'_>| {
             let address = match spec.peer_ip {
                 Some(PeerAddress(own)) => other.node.address(Family::of(own)),
                 None => session_address(self.own.node, other.node),
             };
-            Some((address?, self.session(spec, other.part.asn, Some(other))))
+            Some((address?, self.session(spec, other.settings.asn, Some(other))))
         };
         others.filter_map(session).collect()
     }
 
-    /// How a BGPPeer has this node speak with a peer, which may be a node.
-    fn session(&self, spec: &BgpPeerSpec, asn: Asn, node: Option<&Speaking<'_>>) -> BgpPeer {
-        let is_reflector = node.is_some_and(|node| node.part.cluster.is_some());
-        let mut peer = BgpPeer::new(asn, if is_reflector { MAX_REFLECTED } else { MAX_PREFIXES });
+    /// Builds a peer's configuration from a BGPPeer object. `node` is `None` if the peer is an external router.
+    fn session(&self, spec: &BgpPeerSpec, asn: Asn, node: Option<&BgpNode<'_>>) -> BgpPeer {
+        let is_reflector = node.is_some_and(|node| node.settings.cluster.is_some());
+        let mut peer = BgpPeer::new(asn, if is_reflector { MAX_REFLECTED_PREFIXES } else { MAX_PREFIXES });
         peer.password = spec.password.as_ref().map(|source| source.secret_key_ref.clone());
         peer.bfd = self.bfd.filter(|_| node.is_some());
         peer.config.ttl_security = spec.ttl_security.is_some();
@@ -209,34 +188,35 @@ impl<'a> Sessions<'a> {
         };
         for name in &spec.filters {
             let filter = self.world.objects.named::<calico::BgpFilter>(name.as_str());
-            let filters = filter.map_or_else(Filters::closed, |filter| Filters::from(&filter.spec));
+            let filters = filter.map_or_else(Filters::reject_all, |filter| Filters::from(&filter.spec));
             peer.config.import.push(filters.import);
             peer.config.export.push(filters.export);
         }
-        self.completed(peer, node)
+        self.with_common_settings(peer, node)
     }
 
-    /// Adds what does not depend on who has named the peer, which may be a node.
-    fn completed(&self, mut peer: BgpPeer, node: Option<&Speaking<'_>>) -> BgpPeer {
-        // Each node reaches Services by itself, whoever announces their ranges.
+    /// Adds the filters and route reflector settings that all sessions share. `node` is `None` if the peer is an
+    /// external router.
+    fn with_common_settings(&self, mut peer: BgpPeer, node: Option<&BgpNode<'_>>) -> BgpPeer {
+        // Each node handles Service traffic itself, so it rejects routes to Service ranges from every peer.
         let services = self.configuration.service_ranges().map(|range| within(range, Action::RejectService));
         let services = Filter { rules: services.collect() };
         if !services.rules.is_empty() {
             peer.config.import.insert(0, services);
         }
-        // Between nodes there would be no other route.
-        let hidden = self.hidden.iter().filter(|_| node.is_none());
-        let hidden = Filter { rules: hidden.map(|range| within(*range, Action::Reject)).collect() };
-        if !hidden.rules.is_empty() {
-            peer.config.export.push(hidden);
+        // Unexported pools are still announced to other nodes, which would otherwise have no route to them.
+        let unexported = self.unexported.iter().filter(|_| node.is_none());
+        let unexported = Filter { rules: unexported.map(|range| within(*range, Action::Reject)).collect() };
+        if !unexported.rules.is_empty() {
+            peer.config.export.push(unexported);
         }
-        if let Some(own) = self.own.part.cluster {
-            let reflects_same = node.is_some_and(|node| node.part.cluster == Some(own));
+        if let Some(own) = self.own.settings.cluster {
+            let is_in_same_cluster = node.is_some_and(|node| node.settings.cluster == Some(own));
             peer.config.advertise = Export::All;
-            peer.config.is_client = peer.config.asn == self.own.part.asn && !reflects_same;
-            // Of what it has learned it passes on routes to pods only.
-            let pods = self.pods.iter().map(|range| within(*range, Action::Accept));
-            let learned = pods.chain([Rule::new(Action::Reject)]);
+            peer.config.is_client = peer.config.asn == self.own.settings.asn && !is_in_same_cluster;
+            // Among the routes that it has learned, a route reflector relays only those to pod ranges.
+            let accepted = self.pod_ranges.iter().map(|range| within(*range, Action::Accept));
+            let learned = accepted.chain([Rule::new(Action::Reject)]);
             let rules = learned.map(|rule| Rule { learned_only: true, ..rule });
             peer.config.export.push(Filter { rules: rules.collect() });
         }
@@ -244,35 +224,67 @@ impl<'a> Sessions<'a> {
     }
 }
 
-impl Speaking<'_> {
-    /// Whether a BGPPeer is about the sessions of this node.
+impl BgpNode<'_> {
+    /// Returns true if a BGPPeer object applies to this node.
     fn is_selected(&self, spec: &BgpPeerSpec) -> bool {
         selects(spec, &self.node.name, &self.labels)
     }
 
-    /// Whether this node is a peer that a BGPPeer names.
+    /// Returns true if this node is one of the peers that a BGPPeer object defines.
     fn is_peer(&self, spec: &BgpPeerSpec) -> bool {
         match &spec.peer_selector {
             Some(selector) => selector.matches(&self.labels),
             None => {
-                spec.peer_ip.is_some_and(|PeerAddress(address)| self.has(address))
-                    && spec.as_number.map(AsNumber::get) == Some(self.part.asn)
+                spec.peer_ip.is_some_and(|PeerAddress(address)| self.has_address(address))
+                    && spec.as_number.map(AsNumber::get) == Some(self.settings.asn)
             }
         }
     }
 
-    fn has(&self, address: IpAddr) -> bool {
+    fn has_address(&self, address: IpAddr) -> bool {
         self.node.addresses.iter().any(|own| own.address() == address)
     }
 }
 
-/// Whether a BGPPeer is about the sessions of a node with this name and these labels.
+/// Returns true if a BGPPeer object applies to the node with this name and these labels.
 pub(super) fn selects(spec: &BgpPeerSpec, name: &NodeName, labels: &BTreeMap<String, String>) -> bool {
     spec.node.as_ref().is_none_or(|node| node == name)
         && spec.node_selector.as_ref().is_none_or(|selector| selector.matches(labels))
 }
 
-/// A rule for all prefixes within a range.
+/// Returns a filter rule that matches all prefixes within a range.
 fn within(range: Cidr, action: Action) -> Rule {
     Rule { cidr: Some((CidrOperator::In, range)), ..Rule::new(action) }
+}
+
+/// Returns the AS number for nodes that do not set their own, or `None` if no network uses BGP.
+pub(crate) fn default_asn(world: &World) -> Option<Asn> {
+    let (_, bgp) = world.networks.with_bgp(&world.local).next()?;
+    let configured = world.objects.bgp_configuration(GLOBAL).and_then(|all| all.as_number);
+    Some(configured.map_or_else(|| bgp.as_number.get(), AsNumber::get))
+}
+
+/// Returns the BGP settings from a node's Calico Node object, with defaults for those that are not set.
+pub(super) fn settings_of(world: &World, node: &Node, default_asn: Asn) -> NodeSettings {
+    let configured = world.objects.node(&node.name).map(|object| &object.spec.bgp);
+    let asn = configured.and_then(|bgp| bgp.as_number).map_or(default_asn, AsNumber::get);
+    NodeSettings { asn, cluster: configured.and_then(|bgp| bgp.route_reflector_cluster_id) }
+}
+
+/// Returns the ranges that contain pod addresses: the pools, and the blocks that are still in use after their pool was
+/// removed.
+fn pod_ranges(world: &World) -> Vec<Cidr> {
+    let pools = world.networks.with_bgp(&world.local).flat_map(|(network, _)| network.ranges());
+    let mut ranges: Vec<Cidr> = pools.collect();
+    let blocks =
+        world.networks.with_bgp(&world.local).flat_map(|(network, _)| world.ipam.taken_in(&network.name));
+    let orphaned: Vec<Cidr> =
+        blocks.filter(|block| !ranges.iter().any(|range| range.covers(block))).copied().collect();
+    ranges.extend(orphaned);
+    ranges
+}
+
+/// Returns the pools of a network that are not announced to external routers.
+fn unexported_pools(network: &Network) -> impl Iterator<Item = Cidr> {
+    network.pool_options.iter().filter(|(_, options)| !options.is_exported).map(|(range, _)| *range)
 }

@@ -1,8 +1,12 @@
-//! Other addresses under which the kernel's policy table knows a bridged pod.
+//! Tracks aliases, which are additional addresses by which the kernel's policy table identifies a bridged pod.
 //!
-//! Policies only speak of the addresses that a pod was assigned. A bridged pod also has a link-local address, and a tag that
-//! stray frames get at its port ([`tartan_dataplane::receiver_tag`]). Such an alias has the verdict of the assigned address in every
-//! peer set, whether a rule matches that address by labels or by range.
+//! Policies refer only to the addresses that were assigned to a pod. A bridged pod also has an IPv6 link-local address,
+//! and a *receiver tag* ([`tartan_dataplane::receiver_tag`]). The tag is a synthetic IPv4 address that identifies the
+//! pod as the receiver of a *stray frame*: a frame that leaves the pod's bridge port without being addressed to the
+//! pod, such as a broadcast.
+//!
+//! In every peer set, an alias gets the same verdict as the assigned address, whether a rule matches that address by
+//! labels or by range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,10 +20,12 @@ use crate::Scope;
 use crate::lower::link_local_of;
 use crate::policy::endpoints::EndpointId;
 
-/// An address that stands for a pod's assigned address.
+/// An address that policies treat like one of a pod's assigned addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Alias {
+    /// The alias itself: a link-local address or a receiver tag.
     pub(crate) name: IpAddr,
+    /// The assigned address whose verdicts the alias shares.
     pub(crate) address: IpAddr,
     pub(crate) kind: AliasKind,
 }
@@ -30,12 +36,13 @@ pub(crate) enum AliasKind {
     Local,
     /// The link-local address of a pod on another node, with its MAC address.
     Remote(Mac),
-    /// The tag of a pod on this node.
+    /// The receiver tag of a pod on this node.
     Receiver,
 }
 
 impl Alias {
-    /// The aliases of a bridged pod on this node.
+    /// Returns the aliases of a bridged pod on this node: its link-local address, and a receiver tag for each assigned
+    /// address.
     pub(crate) fn of_local(mac: Mac, addresses: &[IpAddr]) -> Vec<Alias> {
         let tag = |address: &IpAddr| Alias {
             name: receiver_tag(*address).into(),
@@ -48,7 +55,7 @@ impl Alias {
             .collect()
     }
 
-    /// The alias of a pod in a segment on another node.
+    /// Returns the only alias of a segment's pod on another node: its link-local address.
     pub(crate) fn of_remote(mac: Mac, addresses: &[IpAddr]) -> Vec<Alias> {
         Alias::link_local(mac, addresses, AliasKind::Remote(mac)).into_iter().collect()
     }
@@ -58,7 +65,8 @@ impl Alias {
     }
 }
 
-/// The assigned address by which a pod's packets of a family are evaluated. A pod without IPv6 still has a link-local address.
+/// Returns the assigned address that policies use for a pod's packets of the given family. Falls back to the pod's
+/// first address, because an IPv4-only pod still has an IPv6 link-local address.
 pub(crate) fn address_for(family: Family, addresses: &[IpAddr]) -> Option<IpAddr> {
     addresses.iter().find(|address| Family::of(**address) == family).or(addresses.first()).copied()
 }
@@ -66,11 +74,12 @@ pub(crate) fn address_for(family: Family, addresses: &[IpAddr]) -> Option<IpAddr
 /// All aliases, and their entries in peer sets.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Aliases {
-    by_holder: BTreeMap<EndpointId, Vec<Alias>>,
-    /// Several pods have one name while a pod moves, or if they were given the same MAC address.
+    by_endpoint: BTreeMap<EndpointId, Vec<Alias>>,
+    /// Several pods can share an alias while a pod moves between nodes, or if they were given the same MAC address.
     by_name: BTreeMap<IpAddr, Vec<Alias>>,
-    /// The names of each assigned address.
+    /// The aliases of each assigned address.
     by_address: BTreeMap<IpAddr, Vec<IpAddr>>,
+    /// The verdicts by peer set ID and alias, where they differ from the peer set's default for the alias.
     entries: BTreeMap<(u64, IpAddr), StageVerdict>,
 }
 
@@ -78,14 +87,14 @@ impl Aliases {
     /// Replaces the aliases of a pod. Returns the scopes to decide again.
     pub(crate) fn set(
         &mut self,
-        holder: &EndpointId,
+        endpoint: &EndpointId,
         aliases: Vec<Alias>,
         engine: &Engine<EndpointId>,
     ) -> BTreeSet<Scope> {
-        if self.by_holder.get(holder).map(Vec::as_slice).unwrap_or_default() == aliases {
+        if self.by_endpoint.get(endpoint).map(Vec::as_slice).unwrap_or_default() == aliases {
             return BTreeSet::new();
         }
-        let before = self.by_holder.remove(holder).unwrap_or_default();
+        let before = self.by_endpoint.remove(endpoint).unwrap_or_default();
         for alias in &before {
             remove_one(&mut self.by_name, alias.name, alias);
             remove_one(&mut self.by_address, alias.address, &alias.name);
@@ -96,7 +105,7 @@ impl Aliases {
         }
         let names: BTreeSet<IpAddr> = before.iter().chain(&aliases).map(|alias| alias.name).collect();
         if !aliases.is_empty() {
-            self.by_holder.insert(holder.clone(), aliases);
+            self.by_endpoint.insert(endpoint.clone(), aliases);
         }
         let mut scopes: BTreeSet<Scope> =
             names.iter().copied().filter(IpAddr::is_ipv6).map(Scope::RemotePod).collect();
@@ -106,7 +115,8 @@ impl Aliases {
         scopes
     }
 
-    /// Follows changes of the policy compiler. Returns the scopes to decide again.
+    /// Updates the aliases' peer set entries after the compiler's output has changed. Returns the scopes to decide
+    /// again.
     pub(crate) fn follow(
         &mut self,
         changes: &Changes<EndpointId>,
@@ -116,17 +126,17 @@ impl Aliases {
         if self.by_name.is_empty() && self.entries.is_empty() {
             return scopes;
         }
-        let has_other_addresses = |id: &u64| {
+        let uses_changed_set = |id: &u64| {
             let tiers = engine.peer_set(*id).map(|set| set.tiers).unwrap_or_default();
             tiers.iter().flat_map(|tier| &tier.steps).any(|(set, _)| changes.address_sets.contains(set))
         };
         let mut sets = changes.peer_sets.clone();
         if !changes.address_sets.is_empty() {
-            sets.extend(engine.peer_set_ids().filter(has_other_addresses));
+            sets.extend(engine.peer_set_ids().filter(uses_changed_set));
         }
         for id in sets {
             let entries =
-                self.entries.range((id, IpAddr::from([0; 4]))..).take_while(|((of, _), _)| *of == id);
+                self.entries.range((id, IpAddr::from([0; 4]))..).take_while(|((set, _), _)| *set == id);
             let names = entries.map(|((_, name), _)| *name).chain(self.by_name.keys().copied());
             for name in names.collect::<BTreeSet<IpAddr>>() {
                 scopes.extend(self.refresh(id, name, engine));
@@ -142,17 +152,18 @@ impl Aliases {
         scopes
     }
 
-    /// Computes an entry again. Returns its scope if it has changed.
+    /// Recomputes an alias's entry in a peer set. Returns the entry's scope if it changed.
     fn refresh(&mut self, id: u64, name: IpAddr, engine: &Engine<EndpointId>) -> Option<Scope> {
         let entry = self.compute(id, name, engine);
         let before = match entry {
-            Some(judgement) => self.entries.insert((id, name), judgement),
+            Some(verdict) => self.entries.insert((id, name), verdict),
             None => self.entries.remove(&(id, name)),
         };
         (before != entry).then_some(Scope::PeerSetEntry(id, name))
     }
 
-    /// The entry that an alias needs in a peer set. Of several pods with one alias the strictest verdict holds.
+    /// Returns the entry that an alias needs in a peer set, if any. If several pods share the alias, the strictest
+    /// verdict wins.
     fn compute(&self, id: u64, name: IpAddr, engine: &Engine<EndpointId>) -> Option<StageVerdict> {
         let set = engine.peer_set(id).filter(|set| !set.by_packet)?;
         let aliases = self.by_name.get(&name)?;
@@ -161,23 +172,24 @@ impl Aliases {
         if is_tag && set.direction == Direction::Ingress || is_remote && engine.has_only_local_peers(id) {
             return None;
         }
-        let judgement = aliases.iter().filter_map(|alias| engine.peer_verdict(id, alias.address)).max()?;
-        // The kernel denies a tag without an entry.
+        let verdict = aliases.iter().filter_map(|alias| engine.peer_verdict(id, alias.address)).max()?;
+        // The kernel denies a receiver tag that has no entry.
         let without_entry = if is_tag { StageVerdict::Deny } else { engine.peer_verdict(id, name)? };
-        (judgement != without_entry).then_some(judgement)
+        (verdict != without_entry).then_some(verdict)
     }
 
-    /// The entry of an alias in a peer set.
+    /// Returns the verdict of an alias in a peer set, if the alias has an entry there.
     pub(crate) fn entry(&self, id: u64, name: IpAddr) -> Option<StageVerdict> {
         self.entries.get(&(id, name)).copied()
     }
 
-    /// The aliases of a pod.
-    pub(crate) fn of(&self, holder: &EndpointId) -> &[Alias] {
-        self.by_holder.get(holder).map(Vec::as_slice).unwrap_or_default()
+    /// Returns the aliases of a pod.
+    pub(crate) fn of(&self, endpoint: &EndpointId) -> &[Alias] {
+        self.by_endpoint.get(endpoint).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The MAC address and the assigned address of the remote pod with this link-local address, unless a local pod has it, too.
+    /// Returns the MAC address and assigned address of the remote pod with this link-local address. Returns `None` if a
+    /// local pod has the same link-local address.
     pub(crate) fn remote(&self, name: IpAddr) -> Option<(Mac, IpAddr)> {
         let remote = self.by_name.get(&name)?.iter().map(|alias| match alias.kind {
             AliasKind::Remote(mac) => Some((mac, alias.address)),
@@ -186,25 +198,25 @@ impl Aliases {
         remote.min()?
     }
 
-    /// The assigned address that a link-local address stands for; any other address stands for itself.
+    /// Maps a pod's link-local address to its assigned address. Any other address is returned unchanged.
     pub(crate) fn assigned(&self, name: IpAddr) -> IpAddr {
         let aliases = self.by_name.get(&name).filter(|_| name.is_ipv6()).into_iter().flatten();
         aliases.map(|alias| alias.address).min().unwrap_or(name)
     }
 
-    /// A flow as policies evaluate it.
+    /// Returns the flow as policies evaluate it, with link-local addresses replaced by assigned addresses.
     pub(crate) fn evaluated(&self, flow: Flow) -> Flow {
         Flow { client: self.assigned(flow.client), server: self.assigned(flow.server), ..flow }
     }
 
-    /// The scopes of all rows that only exist because of aliases.
+    /// Returns the scopes of all rows that exist only because of aliases.
     pub(crate) fn scopes(&self) -> impl Iterator<Item = Scope> {
         let entries = self.entries.keys().map(|(id, name)| Scope::PeerSetEntry(*id, *name));
         entries.chain(self.by_name.keys().copied().filter(IpAddr::is_ipv6).map(Scope::RemotePod))
     }
 }
 
-/// Removes one copy of a value from the list of a key.
+/// Removes one occurrence of `value` from the list stored under `key`. Removes the key if the list becomes empty.
 fn remove_one<T: PartialEq>(lists: &mut BTreeMap<IpAddr, Vec<T>>, key: IpAddr, value: &T) {
     let Some(list) = lists.get_mut(&key) else { return };
     if let Some(at) = list.iter().position(|other| other == value) {

@@ -4,21 +4,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_model::{Attachment, AttachmentKey, Name, NodeId, PodName};
-use tartan_objects::core_v1::{NamedPort as WrittenPort, PodObject};
+use tartan_objects::core_v1::{NamedPort as ContainerPort, PodObject};
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::Labels;
-use tartan_policy::form::{Endpoint as Known, NamedPort};
+use tartan_policy::form::{Endpoint, NamedPort};
 
 use crate::PolicyState;
 use crate::policy::aliases::Alias;
 use crate::policy::state::PolicyInputs;
 
-/// Whom policies may be about.
+/// Identifies an endpoint that policies can select.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum EndpointId {
-    /// A pod's interface on a node. Its name there is kept in several places.
+    /// A pod's interface on a node. The key is in an `Arc` because the ID is stored in several indexes.
     Pod(NodeId, Arc<AttachmentKey>),
-    /// A host endpoint.
+    /// A host endpoint, by name.
     Host(Name),
 }
 
@@ -28,39 +28,46 @@ impl EndpointId {
     }
 }
 
-/// A pod's interface on this node as policies see it, if they speak of its network.
+/// Returns the compiler's endpoint for a pod interface on this node, or `None` if its network does not enforce
+/// policies.
 pub(crate) fn local_endpoint(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
     key: &AttachmentKey,
-) -> Option<Known> {
+) -> Option<Endpoint> {
     let endpoint = &inputs.workloads.endpoint(key)?.endpoint;
     let network = inputs.networks.get(&endpoint.network).filter(|network| network.policy)?;
     let object = inputs.workloads.local_pod(&endpoint.pod, endpoint.uid.as_deref());
-    let known = known(&endpoint.pod, object, inputs.workloads.labels_of(endpoint), &endpoint.addresses, true);
-    let has_proxy = network.service_mesh && policy.proxies().is_answered(key) && has_proxy(&known.labels);
-    Some(Known { has_proxy, ..known })
+    let labels = inputs.workloads.labels_of(endpoint);
+    let built = build_endpoint(&endpoint.pod, object, labels, &endpoint.addresses, true);
+    let has_proxy = network.service_mesh && policy.proxies().is_answered(key) && has_proxy(&built.labels);
+    Some(Endpoint { has_proxy, ..built })
 }
 
-/// The same on another node.
-pub(crate) fn remote_endpoint(inputs: PolicyInputs<'_>, node: NodeId, key: &AttachmentKey) -> Option<Known> {
+/// Returns the compiler's endpoint for a pod interface on another node, or `None` if its network does not enforce
+/// policies.
+pub(crate) fn remote_endpoint(
+    inputs: PolicyInputs<'_>,
+    node: NodeId,
+    key: &AttachmentKey,
+) -> Option<Endpoint> {
     let remote = inputs.workloads.remote_endpoint(node, key, inputs.networks, inputs.ipam)?;
     let network = inputs.networks.get(remote.network).filter(|network| network.policy)?;
     let (ports, service_account) = (remote.ports.to_vec(), remote.service_account.cloned());
     let object = PodObject { ports, service_account, ..PodObject::default() };
-    let known = known(remote.pod, Some(&object), remote.labels.clone(), &remote.addresses, false);
-    // Whether an agent answers it is known to its own node, which decides.
-    let has_proxy = network.service_mesh && has_proxy(&known.labels);
-    Some(Known { has_proxy, ..known })
+    let built = build_endpoint(remote.pod, Some(&object), remote.labels.clone(), &remote.addresses, false);
+    // Only the pod's own node knows whether its agent answers the proxy, and that node has the final verdict.
+    let has_proxy = network.service_mesh && has_proxy(&built.labels);
+    Some(Endpoint { has_proxy, ..built })
 }
 
-/// The aliases of a pod; None unless it shares a bridge with pods of this node.
+/// Returns the aliases of a pod, or `None` if the pod is neither on a bridge of this node nor in a segment.
 pub(crate) fn aliases_of(
     inputs: PolicyInputs<'_>,
-    holder: &EndpointId,
+    id: &EndpointId,
     addresses: &[IpAddr],
 ) -> Option<Vec<Alias>> {
-    let EndpointId::Pod(node, key) = holder else { return None };
+    let EndpointId::Pod(node, key) = id else { return None };
     if *node == inputs.local.id() {
         let endpoint = &inputs.workloads.endpoint(key)?.endpoint;
         return (endpoint.attachment == Attachment::Bridge).then(|| Alias::of_local(endpoint.mac, addresses));
@@ -70,14 +77,14 @@ pub(crate) fn aliases_of(
     published.mac.filter(|_| is_in_segment).map(|mac| Alias::of_remote(mac, addresses))
 }
 
-fn known(
+fn build_endpoint(
     pod: &PodName,
     object: Option<&PodObject>,
     labels: Arc<Labels>,
     addresses: &[IpAddr],
     local: bool,
-) -> Known {
-    Known {
+) -> Endpoint {
+    Endpoint {
         namespace: Some(pod.namespace.clone()),
         name: pod.name.clone(),
         labels,
@@ -90,10 +97,10 @@ fn known(
     }
 }
 
-pub(crate) fn pod_of(known: &Known) -> Option<PodName> {
-    Some(PodName { namespace: known.namespace.clone()?, name: known.name.clone() })
+pub(crate) fn pod_of(endpoint: &Endpoint) -> Option<PodName> {
+    Some(PodName { namespace: endpoint.namespace.clone()?, name: endpoint.name.clone() })
 }
 
-fn named_port(port: &WrittenPort) -> NamedPort {
+fn named_port(port: &ContainerPort) -> NamedPort {
     NamedPort { name: port.name.clone(), protocol: port.protocol.number(), port: port.port }
 }

@@ -1,4 +1,7 @@
-//! What stays open at nodes whatever policies say: without it no node would ever hear of a better policy, and nobody could help.
+//! Computes failsafe rules, which allow certain connections of a node regardless of policy.
+//!
+//! Without them, a bad policy could cut a node off from the cluster's store and from SSH. The node would never receive
+//! the corrected policy, and no administrator could log in to repair it.
 
 use std::collections::BTreeSet;
 
@@ -19,11 +22,11 @@ const UDP: u8 = 17;
 
 const ESP: u8 = 50;
 
-/// The port of resolvers, which are asked by UDP and TCP (RFC 7766).
-const DNS: u16 = 53;
+/// DNS resolvers are queried over both UDP and TCP (RFC 7766).
+const DNS_PORT: u16 = 53;
 
-/// Calico's failsafe ports unless a FelixConfiguration says otherwise: those that others may call, and those that nodes may call.
-const INBOUND: [(u8, u16); 9] = [
+/// Calico's default inbound failsafe ports. A FelixConfiguration can replace them.
+const DEFAULT_INBOUND: [(u8, u16); 9] = [
     (TCP, 22),
     (UDP, 68),
     (TCP, 179),
@@ -35,7 +38,8 @@ const INBOUND: [(u8, u16); 9] = [
     (TCP, 6667),
 ];
 
-const OUTBOUND: [(u8, u16); 9] = [
+/// Calico's default outbound failsafe ports. A FelixConfiguration can replace them.
+const DEFAULT_OUTBOUND: [(u8, u16); 9] = [
     (UDP, 53),
     (UDP, 67),
     (TCP, 179),
@@ -47,17 +51,23 @@ const OUTBOUND: [(u8, u16); 9] = [
     (TCP, 6667),
 ];
 
-/// The connections of a node that stay open: what holds the cluster together, and the failsafe ports. No two share anything.
-pub(crate) fn rules_of(policy: &PolicyState, inputs: PolicyInputs<'_>, node: &NodeName) -> Vec<FailsafeRule> {
-    let known = match node == inputs.local.name() {
+/// Returns a node's failsafe rules, which cover the cluster's own traffic and the failsafe ports. The rules do not
+/// overlap.
+pub(crate) fn node_rules(
+    policy: &PolicyState,
+    inputs: PolicyInputs<'_>,
+    node: &NodeName,
+) -> Vec<FailsafeRule> {
+    let found = match node == inputs.local.name() {
         true => inputs.local.node(),
         false => inputs.peers.all().find(|other| other.name == *node).cloned(),
     };
-    rules_at(policy, inputs, node, known.as_ref(), &cluster_ports(inputs))
+    node_rules_with_ports(policy, inputs, node, found.as_ref(), &cluster_ports(inputs))
 }
 
-/// The same, of a node that was looked up already. `ports` are [`World::cluster_ports`].
-pub(crate) fn rules_at(
+/// Returns the failsafe rules of a node that the caller has already looked up. `ports` is the result of
+/// [`cluster_ports`].
+pub(crate) fn node_rules_with_ports(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
     name: &NodeName,
@@ -66,7 +76,7 @@ pub(crate) fn rules_at(
 ) -> Vec<FailsafeRule> {
     let mut all = Vec::new();
     for direction in Direction::ALL {
-        let with_all = ports.iter().copied().flat_map(|(protocol, port)| {
+        let from_anywhere = ports.iter().copied().flat_map(|(protocol, port)| {
             Family::ALL.map(|family| FailsafeRule {
                 direction,
                 peers: Cidr::everything(family),
@@ -74,8 +84,8 @@ pub(crate) fn rules_at(
                 port,
             })
         });
-        all.extend(with_all);
-        // Probes of paths go between nodes' addresses among pods.
+        all.extend(from_anywhere);
+        // Allow ICMP from and to the pod ranges, because path probes use the nodes' own addresses in those ranges.
         all.extend(inputs.networks.iter().flat_map(Network::ranges).map(|range| {
             let protocol = if range.family() == Family::Ipv4 { 1 } else { 58 };
             FailsafeRule { direction, peers: range, protocol, port: None }
@@ -84,32 +94,33 @@ pub(crate) fn rules_at(
     }
     for server in inputs.local.store_servers() {
         let (address, port) = (server.ip(), Some(server.port()));
-        let to_it = |protocol| FailsafeRule {
+        let to_server = |protocol| FailsafeRule {
             direction: Direction::Egress,
             peers: Cidr::host(address),
             protocol,
             port,
         };
-        let is_resolver = server.port() == DNS;
-        all.push(to_it(TCP));
-        all.extend(is_resolver.then(|| to_it(UDP)));
-        // A node may have the store itself: then the others come here.
+        let is_resolver = server.port() == DNS_PORT;
+        all.push(to_server(TCP));
+        all.extend(is_resolver.then(|| to_server(UDP)));
+        // If the cluster's store runs on this node, the other nodes must be able to connect to it.
         if !is_resolver && node.is_some_and(|node| node.all_addresses().any(|own| own == address)) {
             let peers = Cidr::everything(Family::of(address));
             all.push(FailsafeRule { direction: Direction::Ingress, peers, protocol: TCP, port });
         }
     }
     let mut distinct: Vec<FailsafeRule> = Vec::new();
-    for open in all {
-        if !distinct.iter().any(|other| other.covers(&open)) {
-            distinct.retain(|other| !open.covers(other));
-            distinct.push(open);
+    for rule in all {
+        if !distinct.iter().any(|other| other.covers(&rule)) {
+            distinct.retain(|other| !rule.covers(other));
+            distinct.push(rule);
         }
     }
     distinct
 }
 
-/// The protocols and ports that agents and tunnels use. Whoever receives there looks at who sends.
+/// Returns the protocols and ports that agents and tunnels use. They are open to all addresses, because the receiver
+/// checks the sender itself.
 pub(crate) fn cluster_ports(inputs: PolicyInputs<'_>) -> BTreeSet<(u8, Option<u16>)> {
     let vxlan = inputs.networks.vxlan_ports();
     let is_encrypted = inputs.networks.encryption() != Encryption::Off && !vxlan.is_empty();
@@ -125,22 +136,23 @@ pub(crate) fn cluster_ports(inputs: PolicyInputs<'_>) -> BTreeSet<(u8, Option<u1
     all.chain(is_encrypted.then_some((ESP, None))).collect()
 }
 
-/// The failsafe ports of a node: those of a FelixConfiguration of its own, of that of all nodes, or Calico's.
+/// Returns the rules for a node's failsafe ports. The ports come from the node's own FelixConfiguration, or else from
+/// the one named `default`, or else from Calico's defaults.
 fn configured_rules(policy: &PolicyState, node: &NodeName, direction: Direction) -> Vec<FailsafeRule> {
     let names = [format!("node.{node}"), "default".to_owned()];
-    let written = names.iter().find_map(|name| written(felix_settings(policy, name)?, direction));
-    let usual = || {
-        let all = if direction == Direction::Ingress { INBOUND } else { OUTBOUND };
+    let configured = names.iter().find_map(|name| configured_ports(felix_settings(policy, name)?, direction));
+    let defaults = || {
+        let all = if direction == Direction::Ingress { DEFAULT_INBOUND } else { DEFAULT_OUTBOUND };
         let all = all.map(|(protocol, port)| (ProtocolNumber(protocol), port));
         all.map(|(protocol, port)| FailsafePort { protocol, port, net: None }).to_vec()
     };
-    let open = |FailsafePort { protocol, port, net }: FailsafePort| {
+    let to_rules = |FailsafePort { protocol, port, net }: FailsafePort| {
         let everywhere = || Family::ALL.map(Cidr::everything).to_vec();
         let port = protocol.has_ports().then_some(port);
         let peers = net.map_or_else(everywhere, |net| vec![net]);
         peers.into_iter().map(move |peers| FailsafeRule { direction, peers, protocol: protocol.0, port })
     };
-    written.cloned().unwrap_or_else(usual).into_iter().flat_map(open).collect()
+    configured.cloned().unwrap_or_else(defaults).into_iter().flat_map(to_rules).collect()
 }
 
 fn felix_settings<'a>(policy: &'a PolicyState, name: &str) -> Option<&'a FelixSpec> {
@@ -151,23 +163,24 @@ fn felix_settings<'a>(policy: &'a PolicyState, name: &str) -> Option<&'a FelixSp
     }
 }
 
-/// Whether a connection is among these, as the node sees it that is its end in this direction.
-pub(crate) fn is_among(open: &[FailsafeRule], direction: Direction, flow: &Flow) -> bool {
-    let other = match direction {
-        Direction::Ingress => flow.client,
-        Direction::Egress => flow.server,
-    };
-    open.iter().any(|open| {
-        open.direction == direction
-            && open.protocol == flow.protocol
-            && open.peers.contains(other)
-            && open.port.is_none_or(|port| port == flow.port)
-    })
-}
-
-fn written(spec: &FelixSpec, direction: Direction) -> Option<&Vec<FailsafePort>> {
+fn configured_ports(spec: &FelixSpec, direction: Direction) -> Option<&Vec<FailsafePort>> {
     match direction {
         Direction::Ingress => spec.failsafe_inbound_host_ports.as_ref(),
         Direction::Egress => spec.failsafe_outbound_host_ports.as_ref(),
     }
+}
+
+/// Returns true if a failsafe rule matches the flow. `direction` is ingress for the server's node, and egress for the
+/// client's node.
+pub(crate) fn allows(rules: &[FailsafeRule], direction: Direction, flow: &Flow) -> bool {
+    let peer = match direction {
+        Direction::Ingress => flow.client,
+        Direction::Egress => flow.server,
+    };
+    rules.iter().any(|rule| {
+        rule.direction == direction
+            && rule.protocol == flow.protocol
+            && rule.peers.contains(peer)
+            && rule.port.is_none_or(|port| port == flow.port)
+    })
 }

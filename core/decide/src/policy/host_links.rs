@@ -1,4 +1,7 @@
-//! Which host endpoint judges connections at an address of a node: the kernel goes by links, and questions by addresses.
+//! Computes the host endpoints of nodes, and determines which one applies to a given interface or address.
+//!
+//! The kernel selects a host endpoint by the interface that a packet uses. Queries such as `tartan explain` know only
+//! addresses, so they have to infer the interface.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,53 +17,52 @@ use tartan_policy::{DEFAULT_ALLOW, host_endpoint};
 
 use crate::PolicyState;
 use crate::policy::endpoints::EndpointId;
-use crate::policy::hosts::{AUTOMATIC, Host, HostLinks, StaleNodes, spec_of};
+use crate::policy::hosts::{AUTOMATIC_SUFFIX, Host, HostLinks, StaleNodes, spec_of};
 use crate::policy::state::PolicyInputs;
 
-/// How packets reach an address of a node.
+/// The interface through which packets reach one of a node's addresses.
 enum Link {
-    /// By this link.
     Named(IfName),
-    /// By a tunnel's link, which has no host endpoint of its own.
+    /// A tunnel interface, which has no host endpoint of its own.
     Tunnel,
-    /// By one that only host endpoints tell.
+    /// The interface is not known. Only a host endpoint that lists the address can identify it.
     Unknown,
 }
 
-/// Whether every node is a host endpoint without an object that says so.
+/// Returns true if the default KubeControllersConfiguration gives every node an automatic host endpoint.
 pub(crate) fn creates_host_endpoints(policy: &PolicyState) -> bool {
     let name = "default".parse().map(|name| ObjectName { namespace: None, name });
     let kind = PolicyObjectKind::KubeControllersConfiguration;
-    let written = name.ok().and_then(|name| policy.object(kind, &name));
+    let object = name.ok().and_then(|name| policy.object(kind, &name));
     matches!(
-        written.map(Arc::as_ref),
+        object.map(Arc::as_ref),
         Some(PolicyObject::KubeControllersConfiguration(it)) if it.spec.creates_host_endpoints
     )
 }
 
-/// The host endpoints of some nodes, written or not.
+/// Returns the user-defined and automatic host endpoints of the stale nodes.
 pub(super) fn compute_hosts(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
     stale: &StaleNodes,
 ) -> BTreeMap<Name, Host> {
-    let nodes = inputs.peers.with_local(inputs.local).filter_map(|node| Some((named(&node.name)?, node)));
+    let nodes = inputs.peers.with_local(inputs.local).filter_map(|node| Some((to_name(&node.name)?, node)));
     let nodes: BTreeMap<Name, Node> = nodes.filter(|(name, _)| stale.has(name)).collect();
-    let written = policy.hosts().objects();
-    let mut found = BTreeMap::new();
-    for (name, object) in written {
+    let objects = policy.hosts().objects();
+    let mut hosts = BTreeMap::new();
+    for (name, object) in objects {
         if let Some(spec) = spec_of(object).filter(|spec| stale.has(&spec.node)) {
-            found
+            hosts
                 .insert(name.clone(), build_host(inputs, name, spec, object.labels(), nodes.get(&spec.node)));
         }
     }
     if !creates_host_endpoints(policy) {
-        return found;
+        return hosts;
     }
     for (node_name, node) in &nodes {
-        let names = [format!("{node_name}{AUTOMATIC}").parse::<Name>(), DEFAULT_ALLOW.parse()];
+        let names = [format!("{node_name}{AUTOMATIC_SUFFIX}").parse::<Name>(), DEFAULT_ALLOW.parse()];
         let [Ok(name), Ok(profile)] = names else { continue };
-        if written.contains_key(&name) {
+        if objects.contains_key(&name) {
             continue;
         }
         let spec = HostEndpointSpec {
@@ -71,12 +73,13 @@ pub(super) fn compute_hosts(
             ports: Vec::new(),
         };
         let labels = selectable(&inputs.objects.node_labels(node));
-        found.insert(name.clone(), build_host(inputs, &name, &spec, &labels, Some(node)));
+        hosts.insert(name.clone(), build_host(inputs, &name, &spec, &labels, Some(node)));
     }
-    found
+    hosts
 }
 
-/// The host endpoints of this node by their link, and those without one. Of two for one link the first by name counts.
+/// Returns this node's host endpoints by interface, and the names of those whose interface was not found. If several
+/// have the same interface, the first by name wins.
 pub(crate) fn local_links(policy: &PolicyState, inputs: PolicyInputs<'_>) -> (HostLinks, Vec<Name>) {
     let (mut links, mut without) = (BTreeMap::new(), Vec::new());
     for (name, host) in policy.hosts().all().iter().filter(|(_, host)| host.endpoint.local) {
@@ -96,43 +99,47 @@ pub(crate) fn local_links(policy: &PolicyState, inputs: PolicyInputs<'_>) -> (Ho
     (links, without)
 }
 
-/// The host endpoint that judges at each address of nodes with one for a single link. Elsewhere those of all links judge.
+/// Returns the host endpoint that applies at each node address, or `None` for an address at which none applies.
+///
+/// Only nodes that have a host endpoint for a specific interface are included. On other nodes, the wildcard host
+/// endpoint (`interfaceName: "*"`) applies at every address.
 pub(crate) fn enforcing_hosts(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
 ) -> BTreeMap<IpAddr, Option<EndpointId>> {
-    let known = policy.hosts().all();
-    let is_single = |host: &Host| host.interface != Some(HostInterface::Every);
-    let with_single: BTreeSet<&Name> =
-        known.values().filter(|host| is_single(host)).map(|host| &host.node).collect();
-    if with_single.is_empty() {
+    let all_hosts = policy.hosts().all();
+    let is_for_one_link = |host: &Host| host.interface != Some(HostInterface::Every);
+    let affected_nodes: BTreeSet<&Name> =
+        all_hosts.values().filter(|host| is_for_one_link(host)).map(|host| &host.node).collect();
+    if affected_nodes.is_empty() {
         return BTreeMap::new();
     }
-    let nodes = inputs.peers.with_local(inputs.local).filter_map(|node| Some((named(&node.name)?, node)));
-    let nodes: BTreeMap<Name, Node> = nodes.filter(|(name, _)| with_single.contains(name)).collect();
+    let nodes = inputs.peers.with_local(inputs.local).filter_map(|node| Some((to_name(&node.name)?, node)));
+    let nodes: BTreeMap<Name, Node> = nodes.filter(|(name, _)| affected_nodes.contains(name)).collect();
     let mut by_node: BTreeMap<&Name, Vec<(&Name, &Host)>> = BTreeMap::new();
-    for (name, host) in known.iter().filter(|(_, host)| with_single.contains(&host.node)) {
+    for (name, host) in all_hosts.iter().filter(|(_, host)| affected_nodes.contains(&host.node)) {
         by_node.entry(&host.node).or_default().push((name, host));
     }
-    let mut judging = BTreeMap::new();
+    let mut enforcing = BTreeMap::new();
     for (name, hosts) in by_node {
         let mut addresses: BTreeSet<IpAddr> =
             hosts.iter().flat_map(|(_, host)| &host.endpoint.addresses).copied().collect();
         let node = nodes.get(name);
-        // A host endpoint may name addresses of one family, and judges all of its link.
+        // A host endpoint applies to its whole interface, even if it lists the addresses of only one family.
         addresses.extend(node.into_iter().flat_map(Node::all_addresses));
         if node.is_some_and(|node| node.id == inputs.local.id()) {
             addresses.extend(inputs.local.router_link_addresses());
         }
-        judging.extend(addresses.into_iter().map(|address| {
-            let judge = host_at(policy, inputs, &hosts, node, address);
-            (address, judge.map(|name| EndpointId::Host(name.clone())))
+        enforcing.extend(addresses.into_iter().map(|address| {
+            let host = host_at(policy, inputs, &hosts, node, address);
+            (address, host.map(|name| EndpointId::Host(name.clone())))
         }));
     }
-    judging
+    enforcing
 }
 
-/// Of several for one link the first by name counts, as in the kernel.
+/// Returns the host endpoint that applies at an address: the one for the address's interface, or else the wildcard host
+/// endpoint. If several qualify, the first by name wins, as in the kernel.
 pub(crate) fn host_at<'a>(
     policy: &PolicyState,
     inputs: PolicyInputs<'_>,
@@ -141,7 +148,7 @@ pub(crate) fn host_at<'a>(
     address: IpAddr,
 ) -> Option<&'a Name> {
     let link = link_to(inputs, node, address);
-    let is_of_link = |name: &Name, host: &Host| match (&host.interface, &link) {
+    let is_on_link = |name: &Name, host: &Host| match (&host.interface, &link) {
         (Some(HostInterface::Every), _) | (_, Link::Tunnel) => false,
         (Some(HostInterface::Named(own)), Link::Named(link)) => own == link,
         (None, Link::Named(link)) => {
@@ -153,9 +160,9 @@ pub(crate) fn host_at<'a>(
             !is_without_link && host.endpoint.addresses.contains(&address)
         }
     };
-    let of_link = hosts.iter().find(|(name, host)| is_of_link(name, host));
-    let of_all = || hosts.iter().find(|(_, host)| host.interface == Some(HostInterface::Every));
-    of_link.or_else(of_all).map(|(name, _)| *name)
+    let on_link = hosts.iter().find(|(name, host)| is_on_link(name, host));
+    let wildcard = || hosts.iter().find(|(_, host)| host.interface == Some(HostInterface::Every));
+    on_link.or_else(wildcard).map(|(name, _)| *name)
 }
 
 fn build_host(
@@ -175,7 +182,7 @@ fn build_host(
     }
 }
 
-/// Every address that a node calls others with, or is called by.
+/// Returns every address that a node uses as the source or destination of its own connections.
 pub(crate) fn addresses_of_node(inputs: PolicyInputs<'_>, node: &Node) -> Vec<IpAddr> {
     let mut all: Vec<IpAddr> = Vec::new();
     for address in node.all_addresses().chain(inputs.ipam.sources_of(&node.id, inputs.networks)) {
@@ -186,7 +193,8 @@ pub(crate) fn addresses_of_node(inputs: PolicyInputs<'_>, node: &Node) -> Vec<Ip
     all
 }
 
-/// Nodes do not publish what their links are called: the uplinks of others are taken to be called like this one's.
+/// Infers the interface for an address. Nodes do not publish their interface names, so other nodes' uplinks are assumed
+/// to have the same name as this node's.
 fn link_to(inputs: PolicyInputs<'_>, node: Option<&Node>, address: IpAddr) -> Link {
     let uplink = || inputs.local.uplink().map_or(Link::Unknown, |uplink| Link::Named(uplink.name.clone()));
     if node.is_some_and(|node| node.all_addresses().any(|own| own == address)) {
@@ -197,7 +205,7 @@ fn link_to(inputs: PolicyInputs<'_>, node: Option<&Node>, address: IpAddr) -> Li
     if let Some(link) = own {
         return Link::Named(link);
     }
-    // What a node has among pods.
+    // An address in a pod range is reached through the uplink or a tunnel, depending on the network's preferred path.
     match inputs.networks.containing(address).map(|network| network.paths_to(&Cidr::host(address)).first()) {
         Some(Some(Path::Direct)) => uplink(),
         Some(_) => Link::Tunnel,
@@ -205,6 +213,6 @@ fn link_to(inputs: PolicyInputs<'_>, node: Option<&Node>, address: IpAddr) -> Li
     }
 }
 
-fn named(node: &NodeName) -> Option<Name> {
+fn to_name(node: &NodeName) -> Option<Name> {
     node.as_str().parse().ok()
 }

@@ -1,8 +1,8 @@
-//! Host endpoints: network interfaces of nodes that policies select.
+//! Stores host endpoints, which are network interfaces of nodes that policies can select.
 //!
-//! Users write them as HostEndpoint objects, or a KubeControllersConfiguration gives every node an automatic one. The policy
-//! compiler knows the addresses of all of them, and this node enforces the policies of its own. They are recomputed at the end
-//! of a batch of updates.
+//! Users define them with HostEndpoint objects, or a KubeControllersConfiguration gives every node an automatic one.
+//! The policy compiler knows the addresses of all host endpoints, but this node enforces policies only on its own. Host
+//! endpoints are recomputed at the end of a batch of updates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use crate::Scope;
 use crate::maps::assign;
 
 /// An automatic host endpoint is named after its node, followed by this suffix.
-pub(super) const AUTOMATIC: &str = "-auto-hep";
+pub(super) const AUTOMATIC_SUFFIX: &str = "-auto-hep";
 
 /// The host endpoints of this node by interface name. The key `None` stands for all interfaces that have no entry.
 pub(crate) type HostLinks = BTreeMap<Option<IfName>, Name>;
@@ -27,17 +27,17 @@ pub(crate) type HostLinks = BTreeMap<Option<IfName>, Name>;
 pub(crate) struct HostEndpoints {
     /// The HostEndpoint objects. Unlike the other fields, this one changes during a batch.
     objects: BTreeMap<Name, Arc<PolicyObject>>,
-    /// The written and automatic host endpoints of all nodes.
+    /// The user-defined and automatic host endpoints of all nodes.
     all: BTreeMap<Name, Host>,
     links: HostLinks,
-    /// Host endpoints of this node that give only addresses, none of which is on a known interface.
+    /// Host endpoints of this node that specify only addresses, none of which is on a known interface.
     without_link: Vec<Name>,
     /// The connections of this node that are allowed regardless of policy.
     failsafe: Vec<FailsafeRule>,
     stale: StaleNodes,
 }
 
-/// A host endpoint.
+/// A host endpoint, with the node and the interface that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Host {
     pub(crate) node: Name,
@@ -129,7 +129,7 @@ impl HostEndpoints {
         let specs = old.iter().chain(&object).filter_map(|object| spec_of(object));
         self.stale.nodes.extend(specs.map(|spec| spec.node.clone()));
         // An object with the name of an automatic host endpoint replaces that one.
-        if let Some(node) = name.as_str().strip_suffix(AUTOMATIC) {
+        if let Some(node) = name.as_str().strip_suffix(AUTOMATIC_SUFFIX) {
             self.invalidate(node);
         }
     }

@@ -1,4 +1,4 @@
-//! The local pods whose proxy (Envoy) asks this agent whether to allow a request.
+//! Tracks the local pods whose proxy (Envoy) sends authorization checks to this agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,13 @@ use crate::maps::{assign, put};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Proxies {
-    /// The local interfaces, in networks with policy, whose pod is labelled as having a proxy.
+    /// The local interfaces, in networks with policy, whose pod is labeled as having a proxy.
     pods: BTreeSet<AttachmentKey>,
     /// For each pod with an authorization socket: true if this agent listens on it, false if another process does.
     sockets: BTreeMap<AttachmentKey, bool>,
-    /// The changes outside the policy compiler that invalidate cached answers.
-    touched: CacheInvalidation,
-    /// True if the compiler was told that a network has a service mesh.
+    /// The changes outside the policy compiler that invalidate cached answers to proxies.
+    invalidation: CacheInvalidation,
+    /// True if a network had a service mesh when the compiler was last updated.
     is_meshed: bool,
     /// True if the compiler's list of pod and node addresses is outdated.
     are_addresses_stale: bool,
@@ -59,7 +59,7 @@ impl Proxies {
     }
 
     pub(super) fn invalidate_addresses(&mut self) {
-        self.touched = CacheInvalidation::All;
+        self.invalidation = CacheInvalidation::All;
         self.are_addresses_stale = true;
     }
 
@@ -67,7 +67,7 @@ impl Proxies {
         std::mem::take(&mut self.are_addresses_stale)
     }
 
-    pub(super) fn take_touched(&mut self) -> CacheInvalidation {
-        std::mem::take(&mut self.touched)
+    pub(super) fn take_invalidation(&mut self) -> CacheInvalidation {
+        std::mem::take(&mut self.invalidation)
     }
 }

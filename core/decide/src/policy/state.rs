@@ -39,7 +39,7 @@ pub(crate) struct PolicyInputs<'a> {
 pub struct PolicyState {
     local: NodeId,
     /// The policy compiler, with all policy objects.
-    book: Rulebook<EndpointId>,
+    rulebook: Rulebook<EndpointId>,
     /// The Kubernetes NetworkPolicies, kept to report where each was written.
     policies: BTreeMap<PolicyName, Arc<NetworkPolicy>>,
     /// The interfaces of each pod whose Pod object can reach this agent. In Kubernetes, that excludes the pods of other nodes.
@@ -53,7 +53,8 @@ pub struct PolicyState {
     are_warnings_stale: bool,
     /// The result of [`warnings::needs_protections`] when the warnings were computed.
     needed_protections: bool,
-    /// The kernel marks each accepted connection with the epoch, and evaluates it again when the epoch changes.
+    /// The kernel marks each accepted connection with this counter, and evaluates the connection again when the counter
+    /// changes.
     epoch: u64,
     /// True if a verdict may have changed in this batch of updates, so that a new epoch has to begin.
     needs_new_epoch: bool,
@@ -63,7 +64,7 @@ impl PolicyState {
     pub(crate) fn new(local: NodeId) -> PolicyState {
         PolicyState {
             local,
-            book: Rulebook::default(),
+            rulebook: Rulebook::default(),
             policies: BTreeMap::new(),
             by_pod: BTreeMap::new(),
             ports: Interner::default(),
@@ -88,7 +89,7 @@ impl PolicyState {
     }
 
     pub fn object(&self, kind: PolicyObjectKind, name: &ObjectName) -> Option<&Arc<PolicyObject>> {
-        self.book.object(kind, name)
+        self.rulebook.object(kind, name)
     }
 
     /// Returns the number of policies, of all kinds, that are not staged.
@@ -96,7 +97,8 @@ impl PolicyState {
         self.engine().policy_count()
     }
 
-    /// Returns the address by which policies evaluate a pod: a bridged pod's link-local address stands for its assigned one.
+    /// Returns the address that policies evaluate in place of `address`. A bridged pod's link-local address maps to the
+    /// pod's assigned address. Any other address is returned unchanged.
     pub fn assigned_address(&self, address: IpAddr) -> IpAddr {
         self.aliases.assigned(address)
     }
@@ -106,12 +108,12 @@ impl PolicyState {
         self.hosts.has_local() || networks.iter().any(|network| network.policy)
     }
 
-    pub(crate) fn book(&self) -> &Rulebook<EndpointId> {
-        &self.book
+    pub(crate) fn rulebook(&self) -> &Rulebook<EndpointId> {
+        &self.rulebook
     }
 
     pub(crate) fn engine(&self) -> &Engine<EndpointId> {
-        self.book.engine()
+        self.rulebook.engine()
     }
 
     pub(crate) fn aliases(&self) -> &Aliases {
@@ -144,14 +146,14 @@ impl PolicyState {
 
     /// Returns a copy in which staged policies are enforced, or `None` if they would change nothing.
     pub(crate) fn with_staged(&self) -> Option<PolicyState> {
-        Some(PolicyState { book: self.book.staged()?, ..self.clone() })
+        Some(PolicyState { rulebook: self.rulebook.staged()?, ..self.clone() })
     }
 
     /// Stores or deletes a NetworkPolicy. It is compiled by [`PolicyState::finish_batch`], so that a burst of policies for
     /// the same pods causes one change in the kernel.
     pub(crate) fn set_network_policy(&mut self, name: &PolicyName, policy: Option<Arc<NetworkPolicy>>) {
         if put(&mut self.policies, name.clone(), policy.clone()) {
-            self.book.put_network_policy(name, policy);
+            self.rulebook.put_network_policy(name, policy);
         }
     }
 
@@ -177,15 +179,15 @@ impl PolicyState {
             PolicyObjectKind::NetworkSet | PolicyObjectKind::GlobalNetworkSet | PolicyObjectKind::Service
         );
         self.are_warnings_stale |= !has_no_rules;
-        self.book.put(kind, name, object);
+        self.rulebook.put(kind, name, object);
         true
     }
 
     pub(crate) fn set_service_backends(&mut self, service: &ObjectName, backends: Option<Vec<Backend>>) {
-        self.book.put_backends(service, backends);
+        self.rulebook.put_backends(service, backends);
     }
 
-    /// Records who holds the authorization socket in a pod. See [`crate::Update::Authorizer`].
+    /// Records which process listens on the authorization socket in a pod. See [`crate::Update::Authorizer`].
     pub(crate) fn set_authorizer(
         &mut self,
         key: &AttachmentKey,
@@ -230,16 +232,16 @@ impl PolicyState {
 
     /// Returns and clears the changes that invalidate cached answers to proxies.
     pub(crate) fn take_touched(&mut self) -> CacheInvalidation {
-        let mut touched = self.proxies.take_touched();
-        touched.extend(self.book.take_invalidation());
-        touched
+        let mut invalidation = self.proxies.take_invalidation();
+        invalidation.extend(self.rulebook.take_invalidation());
+        invalidation
     }
 
     /// Passes a namespace's current labels to the compiler.
     pub(crate) fn update_namespace(&mut self, name: &Name, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
         let labels = inputs.workloads.namespace(name).map(|namespace| texts(&namespace.labels));
-        let changes = self.book.set_namespace(name, labels);
-        // The labels can name a waypoint, and can change which pods the rules about requests apply to.
+        let changes = self.rulebook.set_namespace(name, labels);
+        // A namespace's labels can name an Istio waypoint proxy, and can change which pods the request rules apply to.
         self.are_warnings_stale |= inputs.networks.has_service_mesh();
         self.absorb(changes)
     }
@@ -251,7 +253,7 @@ impl PolicyState {
         inputs: PolicyInputs<'_>,
     ) -> BTreeSet<Scope> {
         let labels = inputs.workloads.service_account(name).map(texts);
-        let changes = self.book.set_account(&name.namespace, name.name.as_str(), labels);
+        let changes = self.rulebook.set_account(&name.namespace, name.name.as_str(), labels);
         self.are_warnings_stale |= inputs.networks.has_service_mesh();
         self.absorb(changes)
     }
@@ -284,7 +286,7 @@ impl PolicyState {
     /// Passes every interface to the compiler, after a network has changed.
     pub(crate) fn update_all(&mut self, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
         let segments = inputs.networks.iter().filter(|network| network.is_segment());
-        self.book.set_segment(segments.flat_map(Network::ranges).collect());
+        self.rulebook.set_segment(segments.flat_map(Network::ranges).collect());
         let nodes = inputs.workloads.publishers().chain([self.local]);
         nodes.flat_map(|node| self.update_node(node, inputs)).collect()
     }
@@ -303,15 +305,15 @@ impl PolicyState {
         self.index_pod(id, endpoint.as_ref().filter(|_| may_have_object).and_then(pod_of));
         if is_local {
             self.proxies.set_pod(key, endpoint.as_ref().is_some_and(|it| has_proxy(&it.labels)));
-            // A warning names the pods that lack a proxy.
+            // One of the warnings lists the pods that lack a proxy.
             self.are_warnings_stale |= self.proxies.is_meshed();
         }
         let aliases = endpoint.as_ref().and_then(|it| endpoints::aliases_of(inputs, id, &it.addresses));
-        let changes = self.book.set_endpoint(id, endpoint);
+        let changes = self.rulebook.set_endpoint(id, endpoint);
         let mut scopes = self.absorb(changes);
-        let of_aliases = self.aliases.set(id, aliases.unwrap_or_default(), self.book.engine());
-        self.needs_new_epoch |= of_aliases.iter().any(|scope| matches!(scope, Scope::PeerSetEntry(..)));
-        scopes.extend(of_aliases);
+        let alias_scopes = self.aliases.set(id, aliases.unwrap_or_default(), self.rulebook.engine());
+        self.needs_new_epoch |= alias_scopes.iter().any(|scope| matches!(scope, Scope::PeerSetEntry(..)));
+        scopes.extend(alias_scopes);
         scopes
     }
 
@@ -350,7 +352,7 @@ impl PolicyState {
         }
         // A change to a remote pod needs a new epoch only if it changes a verdict.
         self.needs_new_epoch |= changes.affects_verdicts() || !scopes.is_empty();
-        scopes.extend(self.aliases.follow(&changes, self.book.engine()));
+        scopes.extend(self.aliases.follow(&changes, self.rulebook.engine()));
         scopes.extend(compiler_scopes(changes));
         scopes
     }
@@ -359,7 +361,7 @@ impl PolicyState {
     pub(crate) fn finish_batch(&mut self, inputs: PolicyInputs<'_>) -> Effects {
         let mut dirty = self.refresh_hosts(inputs);
         dirty.extend(self.refresh_service_mesh(inputs));
-        let changes = self.book.settle();
+        let changes = self.rulebook.settle();
         dirty.extend(self.absorb(changes));
         dirty.extend(self.refresh_warnings(inputs).then_some(Scope::Node));
         let mut records = Vec::new();
@@ -383,12 +385,12 @@ impl PolicyState {
         self.are_warnings_stale |= !changed.is_empty();
         let mut scopes = BTreeSet::new();
         for (name, endpoint) in changed {
-            let changes = self.book.set_endpoint(&EndpointId::Host(name), endpoint);
+            let changes = self.rulebook.set_endpoint(&EndpointId::Host(name), endpoint);
             scopes.extend(self.absorb(changes));
         }
         scopes.extend(self.refresh_links(inputs));
         let enforcing = host_links::enforcing_hosts(self, inputs);
-        self.book.set_enforcing_hosts(enforcing);
+        self.rulebook.set_enforcing_hosts(enforcing);
         scopes
     }
 
@@ -397,7 +399,7 @@ impl PolicyState {
         let (links, without_link) = host_links::local_links(self, inputs);
         let failsafe = match links.is_empty() {
             true => Vec::new(),
-            false => failsafe::rules_of(self, inputs, inputs.local.name()),
+            false => failsafe::node_rules(self, inputs, inputs.local.name()),
         };
         self.are_warnings_stale |= self.hosts.set_without_link(without_link);
         let (had_local, mut scopes) = (self.hosts.has_local(), self.hosts.scopes());
@@ -415,26 +417,26 @@ impl PolicyState {
         scopes
     }
 
-    /// Tells the compiler whether there is a service mesh, and which addresses belong to pods and to nodes.
+    /// Passes to the compiler whether there is a service mesh, and which addresses belong to pods and to nodes.
     fn refresh_service_mesh(&mut self, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
         if !self.proxies.take_stale_addresses() {
             return BTreeSet::new();
         }
         let is_meshed = inputs.networks.has_service_mesh();
         if self.proxies.set_meshed(is_meshed) {
-            self.book.set_service_mesh(is_meshed);
+            self.rulebook.set_service_mesh(is_meshed);
             self.are_warnings_stale = true;
         }
-        // A large cluster has many such addresses, and only a service mesh needs them.
+        // A large cluster has many pod ranges and node addresses, and the compiler needs them only for a service mesh.
         if !is_meshed {
             return BTreeSet::new();
         }
         let pools: Vec<Cidr> = inputs.networks.iter().flat_map(Network::ranges).collect();
-        let inner = inputs.ipam.taken().flat_map(inner_addresses);
-        let outer =
+        let in_blocks = inputs.ipam.taken().flat_map(inner_addresses);
+        let on_underlay =
             inputs.peers.with_local(inputs.local).flat_map(|node| node.all_addresses().collect::<Vec<_>>());
-        let nodes: Vec<IpAddr> = inner.chain(outer).collect();
-        let changes = self.book.set_pools(&pools, &nodes);
+        let nodes: Vec<IpAddr> = in_blocks.chain(on_underlay).collect();
+        let changes = self.rulebook.set_pools(&pools, &nodes);
         self.absorb(changes)
     }
 

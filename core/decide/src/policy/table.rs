@@ -14,13 +14,15 @@ use crate::policy::endpoints::EndpointId;
 use crate::policy::host_rows;
 use crate::{Condition, Scope, World};
 
-/// Whether policies evaluate the stray frames that reach a pod of this node.
+/// Returns true if policies evaluate the stray frames, such as broadcasts, that reach this local pod. See
+/// [`super::aliases`].
 pub(crate) fn is_receiver(world: &World, endpoint: &Endpoint) -> bool {
     world.local.is_ready()
         && !world.policy.aliases().of(&EndpointId::pod(world.local.id(), &endpoint.key)).is_empty()
 }
 
-/// The rows of a scope of policies. As long as not everything is known there are none, and what the kernel has stays.
+/// Returns the desired rows of a policy scope. Returns none until the agent has synced with the store and found its
+/// uplink. Until then, the kernel keeps its existing policy rows.
 pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow> {
     if !world.local.is_ready() {
         return Vec::new();
@@ -32,8 +34,8 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
         Scope::Identity(id) => identity_row(world, *id).map(rows::PolicyRow::Identity),
         Scope::PeerSet(id) => peer_set_row(world, *id).map(rows::PolicyRow::PeerSet),
         Scope::PeerSetEntry(id, address) => {
-            let of_alias = || world.policy.aliases().entry(*id, *address);
-            world.policy.engine().peer_set_entry(*id, *address).or_else(of_alias).map(|judgement| {
+            let alias_entry = || world.policy.aliases().entry(*id, *address);
+            world.policy.engine().peer_set_entry(*id, *address).or_else(alias_entry).map(|judgement| {
                 let (set, address) = (rows::PeerSetId(*id), *address);
                 rows::PolicyRow::PeerSetEntry(rows::PeerSetEntry { set, address, judgement })
             })
@@ -44,11 +46,11 @@ pub(crate) fn decide_policy(world: &World, scope: &Scope) -> Vec<rows::PolicyRow
     row.into_iter().collect()
 }
 
-/// The rows of an address of a remote pod, which may be its link-local one.
+/// Returns the rows for a remote pod's address, which is either an assigned address or a link-local one.
 fn remote_rows(world: &World, address: IpAddr) -> Vec<rows::PolicyRow> {
     let alias = world.policy.aliases().remote(address);
     let identities = world.policy.engine().remote_identities(alias.map_or(address, |(_, assigned)| assigned));
-    let judged = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, identity)| {
+    let bindings = Direction::ALL.into_iter().zip(identities).filter_map(|(direction, identity)| {
         let identity = rows::IdentityId(identity?);
         Some(rows::PolicyRow::AddressBinding(rows::AddressBinding {
             direction,
@@ -57,18 +59,18 @@ fn remote_rows(world: &World, address: IpAddr) -> Vec<rows::PolicyRow> {
             about: String::new(),
         }))
     });
-    judged.chain(alias.map(|(mac, _)| rows::PolicyRow::Station(mac))).collect()
+    bindings.chain(alias.map(|(mac, _)| rows::PolicyRow::Station(mac))).collect()
 }
 
-/// The table, and what only links of this node need in it.
+/// Returns the row for the policy table itself, and the failsafe and "no policy" rows that host endpoints need.
 fn table_rows(world: &World) -> Vec<rows::PolicyRow> {
     if !world.policy.is_enforced(&world.networks) {
         return Vec::new();
     }
     let (epoch, stages) = (rows::Epoch::of(world.policy.epoch()), host_rows::host_stages(&world.policy));
-    let judge = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages });
-    let open = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Failsafe);
-    [judge].into_iter().chain(open).chain(host_rows::passing_rows(&world.policy)).collect()
+    let table = rows::PolicyRow::Table(rows::PolicyTable { intact: true, epoch, stages });
+    let failsafe = world.policy.hosts().failsafe().iter().cloned().map(rows::PolicyRow::Failsafe);
+    [table].into_iter().chain(failsafe).chain(host_rows::no_policy_rows(&world.policy)).collect()
 }
 
 fn address_set(world: &World, id: u64) -> Option<rows::AddressSet> {
@@ -96,10 +98,11 @@ fn identity_row(world: &World, id: u64) -> Option<rows::Identity> {
     })
 }
 
-/// The engine's last tier may pass connections on, to what is said of all others. In the kernel it says that itself.
+/// Converts a peer set to a row. In the compiler, the last tier can pass a connection on to the peer set's default
+/// verdict. The kernel's last tier cannot, so the default verdict is written into that tier.
 fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
     let set = world.policy.engine().peer_set(id)?;
-    let step = |(id, judgement): &(u64, Option<rows::StageVerdict>)| (rows::AddressSetId(*id), *judgement);
+    let step = |(id, verdict): &(u64, Option<rows::StageVerdict>)| (rows::AddressSetId(*id), *verdict);
     let tier = |tier: &PeerTier| {
         let steps = tier.steps.iter().map(step).collect();
         rows::PeerTier { steps, end: tier.end }
@@ -107,8 +110,8 @@ fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
     let mut tiers: Vec<rows::PeerTier> = set.tiers.iter().map(tier).collect();
     let mut otherwise = set.otherwise;
     if let Some(rows::PeerTier { steps, end }) = tiers.last_mut() {
-        for (_, judgement) in steps {
-            judgement.get_or_insert(set.otherwise);
+        for (_, verdict) in steps {
+            verdict.get_or_insert(set.otherwise);
         }
         otherwise = *end.get_or_insert(set.otherwise);
     }
@@ -123,53 +126,56 @@ fn peer_set_row(world: &World, id: u64) -> Option<rows::PeerSet> {
     })
 }
 
-/// A pod that is shut because its policies stand for too much.
+/// Returns a warning if a pod denies all traffic in a direction because its policies exceed the compiler's limit.
 pub(crate) fn over_limit(world: &World, endpoint: &Endpoint) -> Option<Condition> {
-    let holder = EndpointId::pod(world.local.id(), &endpoint.key);
-    let identities = world.policy.engine().identities_of(&holder).into_iter().flatten();
-    let mut found = identities.filter_map(|id| world.policy.engine().identity(id));
-    let about = found.find(|identity| identity.exceeds_limit)?.description.clone();
-    Some(Condition::TooMuchPolicy { pod: endpoint.pod.clone(), policies: about })
+    let endpoint_id = EndpointId::pod(world.local.id(), &endpoint.key);
+    let identities = world.policy.engine().identities_of(&endpoint_id).into_iter().flatten();
+    let mut identities = identities.filter_map(|id| world.policy.engine().identity(id));
+    let description = identities.find(|identity| identity.exceeds_limit)?.description.clone();
+    Some(Condition::TooMuchPolicy { pod: endpoint.pod.clone(), policies: description })
 }
 
-/// What is judged of a pod on this node. Of one that no policy can be about only that it is here: what it sends and receives
-/// is none of the node's.
+/// Returns the policy rows for a pod on this node.
+///
+/// If the node has host endpoints, even a pod in a network without policy gets rows. They only mark its addresses as
+/// belonging to a local pod, so that its traffic is not mistaken for the node's.
 pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::PolicyRow> {
     if !world.local.is_ready() {
         return Vec::new();
     }
-    let holder = EndpointId::pod(world.local.id(), &endpoint.key);
-    if world.policy.engine().endpoint(&holder).is_none() && !world.policy.hosts().has_local() {
+    let endpoint_id = EndpointId::pod(world.local.id(), &endpoint.key);
+    if world.policy.engine().endpoint(&endpoint_id).is_none() && !world.policy.hosts().has_local() {
         return Vec::new();
     }
-    let identities = Direction::ALL.into_iter().zip(world.policy.engine().identities_of(&holder));
-    let identities: Vec<(Direction, u64)> = identities.filter_map(|(of, id)| Some((of, id?))).collect();
+    let identities = Direction::ALL.into_iter().zip(world.policy.engine().identities_of(&endpoint_id));
+    let identities: Vec<(Direction, u64)> =
+        identities.filter_map(|(direction, id)| Some((direction, id?))).collect();
     let about: String = endpoint.pod.to_string().chars().take(100).collect();
     let network = world.networks.get(&endpoint.network);
     let is_judged_to_node = network.is_some_and(Network::has_policy_to_node);
     let is_isolated = !identities.is_empty();
-    let of_address = |address: IpAddr, directions: &[Direction]| {
-        let judged = identities.iter().filter(|(direction, _)| directions.contains(direction));
-        let judged = judged.map(|(direction, id)| {
+    let address_rows = |address: IpAddr, directions: &[Direction]| {
+        let bindings = identities.iter().filter(|(direction, _)| directions.contains(direction));
+        let bindings = bindings.map(|(direction, id)| {
             let (direction, identity, about) = (*direction, rows::IdentityId(*id), about.clone());
             rows::PolicyRow::AddressBinding(rows::AddressBinding { direction, address, identity, about })
         });
         let is_judged_to_node = is_judged_to_node && directions.contains(&Direction::Egress);
         let own = rows::PolicyRow::Own(rows::Own { address, is_isolated, is_judged_to_node });
-        judged.chain([own]).collect::<Vec<_>>()
+        bindings.chain([own]).collect::<Vec<_>>()
     };
     let mut rows: Vec<_> =
-        endpoint.addresses.iter().flat_map(|it| of_address(*it, &Direction::ALL)).collect();
-    let aliases = world.policy.aliases().of(&holder);
+        endpoint.addresses.iter().flat_map(|it| address_rows(*it, &Direction::ALL)).collect();
+    let aliases = world.policy.aliases().of(&endpoint_id);
     for Alias { name, kind, .. } in aliases {
         let is_tag = *kind == AliasKind::Receiver;
-        rows.extend(of_address(*name, if is_tag { &[Direction::Ingress] } else { &Direction::ALL }));
+        rows.extend(address_rows(*name, if is_tag { &[Direction::Ingress] } else { &Direction::ALL }));
     }
     if !aliases.is_empty() {
         rows.push(rows::PolicyRow::Station(endpoint.mac));
     } else if identities.iter().any(|(direction, _)| *direction == Direction::Egress) {
-        // A routed pod only reaches its node from its link-local address.
-        rows.extend(of_address(link_local_of(endpoint.mac), &[Direction::Egress]));
+        // From its link-local address, a routed pod can reach only its own node, so only egress is bound.
+        rows.extend(address_rows(link_local_of(endpoint.mac), &[Direction::Egress]));
     }
     rows
 }

@@ -1,4 +1,5 @@
-//! What people should know of their policies. It is found at the end of a batch of updates, if it may have changed.
+//! Computes the warnings about policies that `tartan status` shows. They are recomputed at the end of a batch of
+//! updates, if they may have changed.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,8 @@ use crate::policy::state::PolicyInputs;
 use crate::segment::EVALUATES_STRAYS;
 use crate::{Condition, PolicyState, World};
 
-/// The kinds of policies beside NetworkPolicy that are in force.
-pub(crate) const ENFORCED: [PolicyObjectKind; 3] = [
+/// The kinds of enforced policies, in addition to Kubernetes NetworkPolicy.
+pub(crate) const ENFORCED_KINDS: [PolicyObjectKind; 3] = [
     PolicyObjectKind::CalicoNetworkPolicy,
     PolicyObjectKind::GlobalNetworkPolicy,
     PolicyObjectKind::ClusterNetworkPolicy,
@@ -21,9 +22,10 @@ pub(crate) const ENFORCED: [PolicyObjectKind; 3] = [
 /// Returns the warnings about the current policies.
 pub(super) fn compute(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec<Condition> {
     let is_meshed = inputs.networks.has_service_mesh();
-    let of_objects = policy.book().warnings().into_iter().filter_map(|remark| condition(remark, is_meshed));
+    let from_compiler =
+        policy.rulebook().warnings().into_iter().filter_map(|warning| to_condition(warning, is_meshed));
     let without_link = policy.hosts().without_link().iter().cloned();
-    of_objects
+    from_compiler
         .chain(without_link.map(|endpoint| Condition::NoHostLink { endpoint }))
         .chain(host_rows::over_limit(policy))
         .chain(lacking_kinds(policy, inputs))
@@ -33,39 +35,39 @@ pub(super) fn compute(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Vec<Con
         .collect()
 }
 
-/// What there is to say, once enough is known.
+/// Returns the stored warnings, or none until the agent has synced with the store and found its uplink.
 pub(crate) fn current(world: &World) -> &[Condition] {
     if world.local.is_ready() { world.policy.warnings() } else { &[] }
 }
 
-/// What there is to say of policies that nothing enforces.
+/// Returns a warning if policies exist but no network or local host endpoint enforces them.
 pub(crate) fn idle_policies(world: &World) -> Option<Condition> {
     if !world.local.in_sync() || world.networks.is_empty() || world.policy.is_enforced(&world.networks) {
         return None;
     }
-    let others = world.policy.book().objects().filter(|object| ENFORCED.contains(&object.kind()));
+    let others = world.policy.rulebook().objects().filter(|object| ENFORCED_KINDS.contains(&object.kind()));
     let count = world.policy.policies().count() + others.count();
     (count > 0).then_some(Condition::IdlePolicies { count })
 }
 
-/// The other nodes that leave policies alone, as their release is older than these.
+/// Returns a warning about nodes whose release is too old to enforce a kind of policy that is in use.
 fn lacking_kinds(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Option<Condition> {
-    let behind: Vec<&Node> = inputs.peers.iter().filter(|node| node.knows < KNOWN_KINDS).collect();
-    if behind.is_empty() {
+    let outdated: Vec<&Node> = inputs.peers.iter().filter(|node| node.knows < KNOWN_KINDS).collect();
+    if outdated.is_empty() {
         return None;
     }
     let is_enforced =
-        |kind: &PolicyObjectKind| ENFORCED.contains(kind) || *kind == PolicyObjectKind::HostEndpoint;
-    let kinds = policy.book().objects().map(|object| object.kind()).filter(is_enforced);
+        |kind: &PolicyObjectKind| ENFORCED_KINDS.contains(kind) || *kind == PolicyObjectKind::HostEndpoint;
+    let kinds = policy.rulebook().objects().map(|object| object.kind()).filter(is_enforced);
     let kinds: BTreeSet<PolicyObjectKind> = kinds.collect();
     let newest = kinds.iter().map(|kind| ObjectKind::Policy(*kind).generation()).max()?;
-    let nodes = behind.into_iter().filter(|node| node.knows < newest);
+    let nodes = outdated.into_iter().filter(|node| node.knows < newest);
     let nodes = Names::of(nodes.map(|node| node.name.to_string()));
     let kinds = Names::of(kinds.iter().map(|kind| ObjectKind::Policy(*kind).to_string()));
     (nodes.count() > 0).then_some(Condition::LackingKinds { nodes, kinds })
 }
 
-/// Pods in which another process has the socket, and requests would decide.
+/// Returns a warning about service mesh pods in which another process listens on the authorization socket.
 fn taken_sockets(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Option<Condition> {
     let taken = policy.proxies().taken_sockets();
     let pods = taken.filter_map(|key| inputs.workloads.endpoint(key)).map(|attached| &attached.endpoint);
@@ -75,42 +77,48 @@ fn taken_sockets(policy: &PolicyState, inputs: PolicyInputs<'_>) -> Option<Condi
     (pods.count() > 0).then_some(Condition::TakenSocket { pods })
 }
 
-/// Whether a network has policies for bridged pods, or requires encryption.
+/// Returns true if a network enforces policies on bridged pods, or requires encryption. Old releases leave gaps in
+/// both: see [`Condition::LackingProtections`].
 pub(crate) fn needs_protections(inputs: PolicyInputs<'_>) -> bool {
     let has_bridged_policy =
         inputs.networks.iter().any(|it| it.policy && it.attachment == Attachment::Bridge);
     has_bridged_policy || inputs.networks.encryption() == Encryption::Required
 }
 
-/// The other nodes on which packets get past policies or encryption that this cluster uses.
+/// Returns a warning about nodes whose old release lets packets bypass the policies or encryption that this cluster
+/// uses.
 fn lacking_protections(inputs: PolicyInputs<'_>) -> Option<Condition> {
     let is_needed = needs_protections(inputs);
-    let behind = inputs.peers.iter().filter(|node| is_needed && node.knows < EVALUATES_STRAYS);
-    let nodes = Names::of(behind.map(|node| node.name.to_string()));
+    let outdated = inputs.peers.iter().filter(|node| is_needed && node.knows < EVALUATES_STRAYS);
+    let nodes = Names::of(outdated.map(|node| node.name.to_string()));
     (nodes.count() > 0).then_some(Condition::LackingProtections { nodes })
 }
 
-/// The other nodes that let nothing pass which a proxy would judge.
+/// Returns a warning about nodes whose release predates service mesh support. They deny all connections that only
+/// request rules allow.
 fn lacking_service_mesh(inputs: PolicyInputs<'_>) -> Option<Condition> {
-    /// The generation that brought service meshes.
-    const FIRST: u32 = 2;
-    let behind = inputs.peers.iter().filter(|node| node.knows < FIRST && inputs.networks.has_service_mesh());
-    let nodes = Names::of(behind.map(|node| node.name.to_string()));
+    /// The first value of [`KNOWN_KINDS`] that includes service mesh support.
+    const SERVICE_MESH_GENERATION: u32 = 2;
+    let outdated = inputs
+        .peers
+        .iter()
+        .filter(|node| node.knows < SERVICE_MESH_GENERATION && inputs.networks.has_service_mesh());
+    let nodes = Names::of(outdated.map(|node| node.name.to_string()));
     (nodes.count() > 0).then_some(Condition::LackingServiceMesh { nodes })
 }
 
-fn condition(remark: PolicyWarning, is_meshed: bool) -> Option<Condition> {
-    Some(match remark {
+fn to_condition(warning: PolicyWarning, is_meshed: bool) -> Option<Condition> {
+    Some(match warning {
         PolicyWarning::MissingTier { tier, policies } => {
             Condition::NoTier { tier, policies: Names::of(policies) }
         }
         PolicyWarning::NeedsProxy { policy, rules, .. } if !is_meshed => {
             Condition::IdleCallRules { policy, rules }
         }
-        // All pods that it is about have a proxy.
-        PolicyWarning::NeedsProxy { pods_without_proxy: unasked, .. } if unasked.is_empty() => return None,
-        PolicyWarning::NeedsProxy { policy, rules, pods_without_proxy: unasked } => {
-            Condition::UnaskedCallRules { policy, rules, pods: Names::of(unasked) }
+        // Every pod that the policy selects has a proxy.
+        PolicyWarning::NeedsProxy { pods_without_proxy, .. } if pods_without_proxy.is_empty() => return None,
+        PolicyWarning::NeedsProxy { policy, rules, pods_without_proxy } => {
+            Condition::UnaskedCallRules { policy, rules, pods: Names::of(pods_without_proxy) }
         }
         PolicyWarning::FailsClosed { policy, rules } => Condition::ClosedRules { policy, rules },
         PolicyWarning::MissingProfile { endpoint, profile } => Condition::NoProfile { endpoint, profile },

@@ -1,4 +1,4 @@
-//! What a CHECK finds: how the kernel differs from an interface that was added.
+//! Implements CNI CHECK: compares the kernel's state with the desired state of a pod's interface.
 
 use tartan_api::cni::Listed;
 use tartan_dataplane::{Key, Link, Route, RouteKind, Row, Rows};
@@ -6,18 +6,18 @@ use tartan_model::Attachment;
 
 use crate::{Choice, EndpointChoice, inside, lower};
 
-/// What the kernel has, on the node and in the pod's namespace.
+/// The rows observed in the kernel for one pod interface.
 #[derive(Debug, Clone, Copy)]
 pub struct Sides<'a> {
-    /// On the node.
+    /// The rows in the node's network namespace.
     pub host: &'a Rows,
-    /// In the pod's namespace, on its interface.
+    /// The rows of the interface in the pod's network namespace.
     pub inside: &'a Rows,
 }
 
-/// How the kernel differs from what an interface shall be, and from what the runtime was told of it (`listed`); one
-/// sentence each, without the pod's name.
-pub fn differences(choice: &EndpointChoice, sides: Sides<'_>, listed: &Listed) -> Vec<String> {
+/// Returns how the kernel differs from the interface's desired state, and from the `prevResult` that the runtime passed
+/// (`listed`). Each difference is one sentence, without the pod's name.
+pub fn differences(choice: &EndpointChoice, observed: Sides<'_>, listed: &Listed) -> Vec<String> {
     let endpoint = &choice.endpoint;
     if choice.awaits_labels {
         return vec!["its interface is shut until its labels are known, by which policies select it".into()];
@@ -25,23 +25,23 @@ pub fn differences(choice: &EndpointChoice, sides: Sides<'_>, listed: &Listed) -
     if !choice.open {
         return vec![format!("its interface is shut: network {} is gone or not served", endpoint.network)];
     }
-    let outside = lower(&Choice::Endpoint(choice.clone()), None);
-    let mut found = compare(outside.iter(), sides.host, "the node's interface", None);
+    let on_node = lower(&Choice::Endpoint(choice.clone()), None);
+    let mut problems = compare(on_node.iter(), observed.host, "the node's interface", None);
     let (inside, name) = (inside(choice), endpoint.interface());
-    // A plugin behind this one may have changed the routes, and then lists others.
-    // Pods of release 0.1.0 on a bridge ask for their gateway.
-    let is_promised =
+    // Bridged pods that release 0.1.0 added have no static neighbor entry. They resolve their gateway dynamically.
+    let is_required =
         |row: &&Row| endpoint.attachment == Attachment::Routed || !matches!(row, Row::Neighbor(_));
-    let expected = inside.iter().filter(is_promised).filter(|row| is_expected(row, listed));
-    found.extend(compare(expected, sides.inside, "interface", listed.mtu.map(u32::from)));
-    if sides.inside.link(name).is_some() {
-        found.extend(unkept(choice, sides.inside, listed));
+    let expected = inside.iter().filter(is_required).filter(|row| is_expected(row, listed));
+    problems.extend(compare(expected, observed.inside, "interface", listed.mtu.map(u32::from)));
+    if observed.inside.link(name).is_some() {
+        problems.extend(prev_result_differences(choice, observed.inside, listed));
     }
-    found
+    problems
 }
 
-/// Routes of ours that the result does not list any more may be gone. The route to the gateway is no promise: release 0.1.0 made
-/// none.
+/// Returns true if a row must exist in the pod. A route is required only if `prevResult` still lists it, because a
+/// later plugin in the chain may have changed the routes. The link route to the gateway is never required, because
+/// release 0.1.0 did not create it.
 fn is_expected(row: &Row, listed: &Listed) -> bool {
     if matches!(row, Row::Route(Route { kind: RouteKind::Link { .. }, .. })) {
         return false;
@@ -51,57 +51,58 @@ fn is_expected(row: &Row, listed: &Listed) -> bool {
     listed.routes.iter().any(|route| route.dst == *dst && route.gw.is_none_or(is_next_hop))
 }
 
-/// What the runtime was told, and is not so.
-fn unkept(choice: &EndpointChoice, inside: &Rows, listed: &Listed) -> Vec<String> {
+/// Returns the differences between `prevResult` and the interface's MAC address and IP addresses.
+fn prev_result_differences(choice: &EndpointChoice, inside: &Rows, listed: &Listed) -> Vec<String> {
     let (name, mac) = (choice.endpoint.interface(), choice.endpoint.mac);
-    let told = listed.mac.filter(|told| *told != mac);
-    let told = told.map(|told| format!("prevResult lists {told} for {name}, which was added with {mac}"));
-    // Its own addresses are compared already.
+    let wrong_mac = listed.mac.filter(|listed| *listed != mac);
+    let wrong_mac =
+        wrong_mac.map(|listed| format!("prevResult lists {listed} for {name}, which was added with {mac}"));
+    // The addresses that Tartan assigned were already compared as rows.
     let others = listed.addresses.iter().filter(|ip| !choice.endpoint.addresses.contains(&ip.address()));
     let missing = others.filter(|ip| inside.get(&Key::Address(name.clone(), **ip)).is_none());
     let missing = missing.map(|ip| format!("address {ip} on {name}, which prevResult lists, is missing"));
-    told.into_iter().chain(missing).collect()
+    wrong_mac.into_iter().chain(missing).collect()
 }
 
 fn compare<'a>(
-    wanted: impl Iterator<Item = &'a Row>,
-    found: &Rows,
-    what: &str,
+    desired: impl Iterator<Item = &'a Row>,
+    actual: &Rows,
+    link_label: &str,
     mtu: Option<u32>,
 ) -> Vec<String> {
-    let gone = |row: &Row| row.on().any(|link| found.link(link).is_none());
-    // What stands on a link is missing with it.
-    wanted.filter(|row| !gone(row)).flat_map(|row| difference(row, found, what, mtu)).collect()
+    let lacks_link = |row: &Row| row.on().any(|link| actual.link(link).is_none());
+    // If a link is missing, report only the link, not the addresses and routes on it.
+    desired.filter(|row| !lacks_link(row)).flat_map(|row| difference(row, actual, link_label, mtu)).collect()
 }
 
-fn difference(want: &Row, found: &Rows, what: &str, mtu: Option<u32>) -> Vec<String> {
-    match (want, found.get(&want.key())) {
-        (Row::Link(want), Some(Row::Link(found))) => link_differences(want, found, what, mtu),
-        (_, Some(found)) if want.matches(found) => Vec::new(),
-        (_, Some(found)) => vec![format!("{} is there, not {}", describe(found), describe(want))],
-        (Row::Link(link), None) => vec![format!("{what} {} is missing", link.name)],
-        (_, None) => vec![format!("{} is missing", describe(want))],
+fn difference(desired: &Row, actual: &Rows, link_label: &str, mtu: Option<u32>) -> Vec<String> {
+    match (desired, actual.get(&desired.key())) {
+        (Row::Link(desired), Some(Row::Link(actual))) => link_differences(desired, actual, link_label, mtu),
+        (_, Some(actual)) if desired.matches(actual) => Vec::new(),
+        (_, Some(actual)) => vec![format!("{} is there, not {}", describe(actual), describe(desired))],
+        (Row::Link(link), None) => vec![format!("{link_label} {} is missing", link.name)],
+        (_, None) => vec![format!("{} is missing", describe(desired))],
     }
 }
 
-fn link_differences(want: &Link, found: &Link, what: &str, mtu: Option<u32>) -> Vec<String> {
-    let name = &want.name;
+fn link_differences(desired: &Link, actual: &Link, link_label: &str, mtu: Option<u32>) -> Vec<String> {
+    let name = &desired.name;
     let mut all = Vec::new();
-    if want.up != found.up {
-        all.push(format!("{what} {name} is {}", if found.up { "up" } else { "down" }));
+    if desired.up != actual.up {
+        all.push(format!("{link_label} {name} is {}", if actual.up { "up" } else { "down" }));
     }
-    if want.mac != found.mac {
-        all.push(format!("{what} {name} has MAC address {}, not {}", found.mac, want.mac));
+    if desired.mac != actual.mac {
+        all.push(format!("{link_label} {name} has MAC address {}, not {}", actual.mac, desired.mac));
     }
-    if want.mtu != found.mtu && mtu != Some(found.mtu.into()) {
-        all.push(format!("{what} {name} has MTU {}, not {}", found.mtu, want.mtu));
+    if desired.mtu != actual.mtu && mtu != Some(actual.mtu.into()) {
+        all.push(format!("{link_label} {name} has MTU {}, not {}", actual.mtu, desired.mtu));
     }
-    if want.master != found.master {
+    if desired.master != actual.master {
         let port = |link: &Link| link.master.as_ref().map_or("no bridge".into(), |master| master.to_string());
-        all.push(format!("{what} {name} is a port of {}, not of {}", port(found), port(want)));
+        all.push(format!("{link_label} {name} is a port of {}, not of {}", port(actual), port(desired)));
     }
-    if want.kind != found.kind {
-        all.push(format!("{what} {name} is of another kind"));
+    if desired.kind != actual.kind {
+        all.push(format!("{link_label} {name} is of another kind"));
     }
     all
 }

@@ -1,4 +1,7 @@
-//! What policies refused of late: counted by who, whom and what for. Which policy it was is looked up when somebody asks.
+//! Aggregates recent policy denials for `tartan denied`, and formats the output of rules with the `Log` action.
+//!
+//! Denied packets are counted by source, destination, protocol and port. The kernel does not report which policy denied
+//! a packet, so the policy is looked up when a report is requested.
 
 pub(crate) mod packets;
 
@@ -16,42 +19,46 @@ use tartan_policy::form::Action;
 
 use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::EndpointId;
-use crate::query::denials::packets::{Connection, Packets, Role};
+use crate::query::denials::packets::{Connection, PacketKey, Role};
 use crate::query::explain;
 use crate::{RefusedCall, World, addresses};
 
-/// How many are kept: who looks closer needs the counters, not more rows.
+/// Maximum number of entries in [`Denials`]. Beyond that, the kernel's counters are more useful than additional
+/// entries.
 pub const MOST_DENIALS: usize = 4096;
 
-/// How many of one source, so that one who tries every port leaves the others theirs.
+/// Maximum number of entries for one source address, so that a port scan does not evict the entries of other sources.
 pub const MOST_DENIALS_OF_ONE: usize = 512;
 
-/// Proxies ask about connections of this protocol.
+/// Proxies handle only TCP connections.
 const TCP: u8 = 6;
 
-/// Packets that policies refused, those of a kind counted together. The oldest are forgotten first.
+/// A bounded table of packets that policies denied, with one entry per direction, source, destination, protocol and
+/// port. The least recently updated entry is evicted first.
 #[derive(Debug, Clone, Default)]
 pub struct Denials {
-    tallies: BTreeMap<Packets, Tally>,
-    /// By when the last of them came.
-    by_age: BTreeMap<u64, Packets>,
+    tallies: BTreeMap<PacketKey, Tally>,
+    /// The keys by the sequence number of their latest packet.
+    by_age: BTreeMap<u64, PacketKey>,
+    /// The number of entries for each source address.
     by_source: BTreeMap<IpAddr, usize>,
-    next: u64,
+    last_sequence: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Tally {
-    /// The port that the last one came from.
+    /// The source port of the latest packet.
     source_port: Option<u16>,
-    /// The role in which policies refused their sender at the time. It is kept: later policies may refuse only the other one.
+    /// Whether the sender was denied as a client or as a server. It is stored when the packet is counted, because
+    /// policies may later change and deny only the other role.
     role: Option<Role>,
-    age: u64,
-    sums: Sums,
+    sequence: u64,
+    totals: Totals,
 }
 
-/// How many there were, and when, by the caller's clock.
+/// Packet and byte counts, with the times of the first and latest packet on the caller's clock.
 #[derive(Debug, Clone, Copy)]
-struct Sums {
+struct Totals {
     packets: u64,
     bytes: u64,
     first: Duration,
@@ -59,46 +66,45 @@ struct Sums {
 }
 
 impl Denials {
-    /// Counts a packet that was refused now, by the caller's clock.
+    /// Counts a denied packet. `now` is the current time on the caller's clock.
     pub fn note(&mut self, world: &World, denial: &Denial, now: Duration) {
-        let packets = Packets::of(denial);
-        let before = self.take(&packets);
+        let key = PacketKey::of(denial);
+        let before = self.take(&key);
         if before.is_none() {
             self.make_room(denial.source);
         }
         let bytes = u64::from(denial.length);
-        let sums = before.map_or(Sums { packets: 1, bytes, first: now, last: now }, |before| Sums {
-            packets: before.sums.packets.saturating_add(1),
-            bytes: before.sums.bytes.saturating_add(bytes),
-            first: before.sums.first,
+        let totals = before.map_or(Totals { packets: 1, bytes, first: now, last: now }, |before| Totals {
+            packets: before.totals.packets.saturating_add(1),
+            bytes: before.totals.bytes.saturating_add(bytes),
+            first: before.totals.first,
             last: now,
         });
         let source_port = denial.source_port;
         let kept = before.and_then(|before| before.role_for(source_port));
-        let role = kept.or_else(|| refused_role(world, &packets, source_port));
-        self.next += 1;
-        self.tallies.insert(packets, Tally { source_port, role, age: self.next, sums });
-        self.by_age.insert(self.next, packets);
+        let role = kept.or_else(|| refused_role(world, &key, source_port));
+        self.last_sequence += 1;
+        self.tallies.insert(key, Tally { source_port, role, sequence: self.last_sequence, totals });
+        self.by_age.insert(self.last_sequence, key);
         *self.by_source.entry(denial.source).or_default() += 1;
     }
 
-    /// How many rows are kept.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.tallies.len()
     }
 
-    /// Whether nothing was refused.
     pub fn is_empty(&self) -> bool {
         self.tallies.is_empty()
     }
 
-    fn take(&mut self, packets: &Packets) -> Option<Tally> {
-        let tally = self.tallies.remove(packets)?;
-        self.by_age.remove(&tally.age);
-        if let Some(count) = self.by_source.get_mut(&packets.source) {
+    fn take(&mut self, key: &PacketKey) -> Option<Tally> {
+        let tally = self.tallies.remove(key)?;
+        self.by_age.remove(&tally.sequence);
+        if let Some(count) = self.by_source.get_mut(&key.source) {
             *count = count.saturating_sub(1);
             if *count == 0 {
-                self.by_source.remove(&packets.source);
+                self.by_source.remove(&key.source);
             }
         }
         Some(tally)
@@ -106,7 +112,7 @@ impl Denials {
 
     fn make_room(&mut self, source: IpAddr) {
         let oldest = if self.by_source.get(&source).is_some_and(|count| *count >= MOST_DENIALS_OF_ONE) {
-            self.by_age.values().find(|packets| packets.source == source).copied()
+            self.by_age.values().find(|key| key.source == source).copied()
         } else if self.tallies.len() >= MOST_DENIALS {
             self.by_age.values().next().copied()
         } else {
@@ -116,35 +122,46 @@ impl Denials {
     }
 }
 
+impl Totals {
+    fn add(&mut self, more: Totals) {
+        self.packets = self.packets.saturating_add(more.packets);
+        self.bytes = self.bytes.saturating_add(more.bytes);
+        self.first = self.first.min(more.first);
+        self.last = self.last.max(more.last);
+    }
+}
+
 impl Tally {
-    /// The role that also holds for a packet from this port: clients change their ports, and a server does not.
+    /// Returns the stored role if it also applies to a packet from this port. A client's port varies, but a server's
+    /// does not.
     fn role_for(&self, source_port: Option<u16>) -> Option<Role> {
         self.role.filter(|role| *role == Role::Client || self.source_port == source_port)
     }
 }
 
-/// Who has which address.
-struct Names<'a> {
+/// An index from addresses to the pods and nodes that own them.
+struct AddressOwners<'a> {
     pods: BTreeMap<IpAddr, (&'a PodName, Option<&'a IfName>)>,
     nodes: BTreeMap<IpAddr, NodeName>,
     aliases: &'a Aliases,
 }
 
-impl Names<'_> {
+impl AddressOwners<'_> {
     fn end(&self, address: IpAddr) -> End {
         let pod = self.pods.get(&self.aliases.assigned(address)).map(|(pod, _)| (*pod).clone());
         let node = if pod.is_none() { self.nodes.get(&address).cloned() } else { None };
         End { pod, node, address }
     }
 
-    /// The host's end of the pod here that an address belongs to.
+    /// Returns the host-side interface of the local pod that has this address.
     fn link(&self, address: IpAddr) -> Option<IfName> {
         self.pods.get(&self.aliases.assigned(address)).and_then(|(_, link)| link.cloned())
     }
 }
 
-/// `tartan denied`, as far as policies are concerned, the newest first; `clock` writes a time of that clock. Which policy it is
-/// and whose addresses they are is told as it is now.
+/// Returns the rows of `tartan denied` for packets that policies denied, newest first. `clock` formats a time on the
+/// caller's clock. Policies and address owners are looked up in the current World, so they may have changed since the
+/// denial.
 pub fn report_denials(
     world: &World,
     denials: &Denials,
@@ -153,21 +170,22 @@ pub fn report_denials(
     if denials.is_empty() {
         return Vec::new();
     }
-    let mut found: BTreeMap<Connection, (Option<(RuleName, bool)>, Sums)> = BTreeMap::new();
-    for (packets, tally) in &denials.tallies {
-        let (connection, policy) = denied_connection(world, packets, tally);
-        let sums = tally.sums;
-        let all = found.entry(connection).and_modify(|(_, all)| all.add(sums)).or_insert((None, sums));
+    let mut connections: BTreeMap<Connection, (Option<(RuleName, bool)>, Totals)> = BTreeMap::new();
+    for (key, tally) in &denials.tallies {
+        let (connection, policy) = denied_connection(world, key, tally);
+        let totals = tally.totals;
+        let all =
+            connections.entry(connection).and_modify(|(_, all)| all.add(totals)).or_insert((None, totals));
         all.0 = policy;
     }
-    let names = address_names(world);
-    let mut found: Vec<_> = found.into_iter().collect();
-    found.sort_by_key(|(_, (_, sums))| Reverse(sums.last));
-    let row = |(connection, (policy, sums))| row(&names, connection, policy, sums, &clock);
-    found.into_iter().map(row).collect()
+    let owners = address_owners(world);
+    let mut connections: Vec<_> = connections.into_iter().collect();
+    connections.sort_by_key(|(_, (_, totals))| Reverse(totals.last));
+    let row = |(connection, (policy, totals))| denied_row(&owners, connection, policy, totals, &clock);
+    connections.into_iter().map(row).collect()
 }
 
-/// The same of what proxies were told to refuse.
+/// Returns the rows of `tartan denied` for requests that proxies were told to deny, newest first.
 pub fn report_refused_calls(
     world: &World,
     refused: &[RefusedCall],
@@ -176,20 +194,20 @@ pub fn report_refused_calls(
     if refused.is_empty() {
         return Vec::new();
     }
-    let names = address_names(world);
+    let owners = address_owners(world);
     let mut refused: Vec<&RefusedCall> = refused.iter().collect();
-    refused.sort_by_key(|call| Reverse(call.last));
-    refused.into_iter().map(|call| refused_call(world, &names, call, &clock)).collect()
+    refused.sort_by_key(|request| Reverse(request.last));
+    refused.into_iter().map(|request| refused_request_row(world, &owners, request, &clock)).collect()
 }
 
-fn refused_call(
+fn refused_request_row(
     world: &World,
-    names: &Names<'_>,
-    call: &RefusedCall,
+    owners: &AddressOwners<'_>,
+    refused: &RefusedCall,
     clock: &impl Fn(Duration) -> String,
 ) -> DeniedRow {
-    let RefusedCall { client, server, http, account, by, count, first, last } = call;
-    let (from, to) = (names.end(*client), names.end(server.ip()));
+    let RefusedCall { client, server, http, account, by, count, first, last } = refused;
+    let (from, to) = (owners.end(*client), owners.end(server.ip()));
     let request = http.as_ref().map(|HttpRequest { method, path, host }| DeniedRequest {
         method: method.clone(),
         path: path.clone(),
@@ -198,7 +216,7 @@ fn refused_call(
     });
     DeniedRow {
         pod: from.pod.clone(),
-        link: names.link(server.ip()).or_else(|| names.link(*client)),
+        link: owners.link(server.ip()).or_else(|| owners.link(*client)),
         reason: if account.is_some() { "certificate" } else { "policy" }.into(),
         packets: *count,
         bytes: 0,
@@ -218,75 +236,77 @@ fn refused_call(
     }
 }
 
-/// What rules tell of packets that they log, a line each. Of one that no such rule is about any more there is nothing to say.
+/// Returns one log line for each packet that a `Log` rule matched. Packets that no longer match such a rule are
+/// skipped.
 pub fn report_logged(world: &World, packets: &[Denial]) -> Vec<String> {
-    let connections = |packet: &Denial| Packets::of(packet).connections(packet.source_port);
+    let connections = |packet: &Denial| PacketKey::of(packet).connections(packet.source_port);
     packets.iter().filter_map(|packet| log_line(world, connections(packet).into_iter())).collect()
 }
 
-/// Returns the line of a rule that logs for a packet that this node refused on behalf of another node's pod. That node would
-/// write the line, but the packet never arrives there.
+/// Returns the log line for a packet that this node denied on behalf of a pod on another node, if a `Log` rule matches
+/// it. Normally the pod's node writes that line, but the denied packet never arrives there.
 pub fn report_logged_for_peer(world: &World, refused: &Denial) -> Option<String> {
-    let is_elsewhere =
-        |holder: EndpointId| matches!(holder, EndpointId::Pod(node, _) if node != world.local.id());
+    let is_remote = |id: EndpointId| matches!(id, EndpointId::Pod(node, _) if node != world.local.id());
     let is_for_peer = refused.direction == Direction::Ingress
-        && addresses::pods_at(world, refused.destination).into_iter().any(is_elsewhere);
-    let connections = Packets::of(refused).connections(refused.source_port).into_iter();
-    // Read as an answer, the packet would be about the rules of this node's own pod.
+        && addresses::pods_at(world, refused.destination).into_iter().any(is_remote);
+    let connections = PacketKey::of(refused).connections(refused.source_port).into_iter();
+    // Do not interpret the packet as a reply, because that would evaluate the local pod's rules instead.
     let to_peer = connections.filter(|(connection, _)| connection.server == refused.destination);
     is_for_peer.then(|| log_line(world, to_peer))?
 }
 
-/// Returns the line about the first of these connections that a rule logs.
+/// Returns the log line for the first of these connections that a `Log` rule matches.
 fn log_line(world: &World, connections: impl Iterator<Item = (Connection, Option<u16>)>) -> Option<String> {
-    let mut told = connections.filter_map(|(connection, client_port)| {
+    let mut logged = connections.filter_map(|(connection, client_port)| {
         let flow = world.policy.aliases().evaluated(connection.flow(client_port));
-        let steps = world.policy.book().explain_side(&flow, connection.direction).steps;
+        let steps = world.policy.rulebook().explain_side(&flow, connection.direction).steps;
         let step = steps.into_iter().find(|step| step.action == Some(Action::Log))?;
         Some((connection, step))
     });
-    let (Connection { client, server, protocol, port, .. }, step) = told.next()?;
-    let (from, to) = (party(&end_at(world, client)), party(&end_at(world, server)));
+    let (Connection { client, server, protocol, port, .. }, step) = logged.next()?;
+    let (from, to) = (format_end(&end_at(world, client)), format_end(&end_at(world, server)));
     let (rule, protocol) = (step.rule.unwrap_or_default(), ProtocolNumber(protocol).word());
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     Some(format!("{}, rule {rule}: {from} to {to}{port}/{protocol}", step.policy))
 }
 
-/// The connection of refused packets, and what refuses it now.
+/// Returns the connection that an entry's packets belong to, and the result of [`denying_rule`] for that connection.
 fn denied_connection(
     world: &World,
-    packets: &Packets,
+    key: &PacketKey,
     tally: &Tally,
 ) -> (Connection, Option<(RuleName, bool)>) {
-    let [likelier, _] = packets.roles(tally.source_port);
-    let role = tally.role.or_else(|| refused_role(world, packets, tally.source_port)).unwrap_or(likelier);
-    let (connection, client_port) = packets.connection(role, tally.source_port);
+    let [likelier, _] = key.roles(tally.source_port);
+    let role = tally.role.or_else(|| refused_role(world, key, tally.source_port)).unwrap_or(likelier);
+    let (connection, client_port) = key.connection(role, tally.source_port);
     (connection, denying_rule(world, &connection, client_port))
 }
 
-/// The likelier of the roles in which policies refuse the sender of these packets.
-fn refused_role(world: &World, packets: &Packets, source_port: Option<u16>) -> Option<Role> {
-    packets.roles(source_port).into_iter().filter(|role| packets.fit(*role)).find(|role| {
-        let (connection, client_port) = packets.connection(*role, source_port);
+/// Returns the role (client or server) in which policies deny the packets' sender. If they deny both, returns the more
+/// likely one.
+fn refused_role(world: &World, key: &PacketKey, source_port: Option<u16>) -> Option<Role> {
+    key.roles(source_port).into_iter().filter(|role| key.can_have_role(*role)).find(|role| {
+        let (connection, client_port) = key.connection(*role, source_port);
         denying_rule(world, &connection, client_port).is_some()
     })
 }
 
-/// The policy that refuses a connection in its direction, and whether no rule is about it.
+/// Returns the rule that denies a connection in its direction. The flag is true if no rule matched and the default
+/// action denied it.
 fn denying_rule(
     world: &World,
     connection: &Connection,
     client_port: Option<u16>,
 ) -> Option<(RuleName, bool)> {
     let flow = world.policy.aliases().evaluated(connection.flow(client_port));
-    let told = world.policy.book().explain_side(&flow, connection.direction);
-    let step = told.decisive.filter(|_| told.verdict == Verdict::Deny)?;
+    let explanation = world.policy.rulebook().explain_side(&flow, connection.direction);
+    let step = explanation.decisive.filter(|_| explanation.verdict == Verdict::Deny)?;
     Some((explain::rule_name(world, &step.policy, step.rule), step.rule.is_none()))
 }
 
-/// Who has an address. For many of them [`World::names`] is faster.
+/// Looks up the pod or node that owns an address. For many addresses, [`address_owners`] is faster.
 fn end_at(world: &World, address: IpAddr) -> End {
-    let name = |holder: EndpointId| match holder {
+    let name = |id: EndpointId| match id {
         EndpointId::Pod(node, key) if node == world.local.id() => {
             Some(world.workloads.endpoint(&key)?.endpoint.pod.clone())
         }
@@ -304,7 +324,7 @@ fn end_at(world: &World, address: IpAddr) -> End {
     End { pod, node, address }
 }
 
-fn address_names(world: &World) -> Names<'_> {
+fn address_owners(world: &World) -> AddressOwners<'_> {
     let others = world.workloads.remote_endpoints(&world.networks, &world.ipam).flat_map(|remote| {
         let pod = remote.pod;
         remote.addresses.into_iter().map(move |address| (address, (pod, None)))
@@ -316,27 +336,18 @@ fn address_names(world: &World) -> Names<'_> {
     let mut nodes = BTreeMap::new();
     for (_, block, owner) in world.ipam.blocks() {
         if let Some(node) = world.peers.get(owner) {
-            let inner = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)];
-            nodes.extend(inner.map(|address| (address, node.name.clone())));
+            let in_block = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)];
+            nodes.extend(in_block.map(|address| (address, node.name.clone())));
         }
     }
     for node in world.peers.with_local(&world.local) {
         nodes.extend(node.all_addresses().map(|address| (address, node.name.clone())));
     }
-    Names { pods: others.chain(own).collect(), nodes, aliases: world.policy.aliases() }
+    AddressOwners { pods: others.chain(own).collect(), nodes, aliases: world.policy.aliases() }
 }
 
-impl Sums {
-    fn add(&mut self, more: Sums) {
-        self.packets = self.packets.saturating_add(more.packets);
-        self.bytes = self.bytes.saturating_add(more.bytes);
-        self.first = self.first.min(more.first);
-        self.last = self.last.max(more.last);
-    }
-}
-
-/// An end for people. An IPv6 address stands in brackets, as a port may follow.
-fn party(End { pod, node, address }: &End) -> String {
+/// Formats one end of a connection for a log line. A bare IPv6 address is put in brackets, because a port may follow.
+fn format_end(End { pod, node, address }: &End) -> String {
     match (pod, node, address) {
         (Some(pod), ..) => format!("pod {pod} ({address})"),
         (None, Some(node), _) => format!("node {node} ({address})"),
@@ -345,26 +356,26 @@ fn party(End { pod, node, address }: &End) -> String {
     }
 }
 
-fn row(
-    names: &Names<'_>,
+fn denied_row(
+    owners: &AddressOwners<'_>,
     connection: Connection,
     policy: Option<(RuleName, bool)>,
-    sums: Sums,
+    totals: Totals,
     clock: &impl Fn(Duration) -> String,
 ) -> DeniedRow {
     let Connection { direction, client, server, protocol, port, icmp_type } = connection;
-    let (from, to) = (names.end(client), names.end(server));
+    let (from, to) = (owners.end(client), owners.end(server));
     let (policy, default) = policy.unzip();
-    let (about, other) = match direction {
+    let (subject, other) = match direction {
         Direction::Ingress => (server, client),
         Direction::Egress => (client, server),
     };
     DeniedRow {
         pod: from.pod.clone(),
-        link: names.link(about).or_else(|| names.link(other)),
+        link: owners.link(subject).or_else(|| owners.link(other)),
         reason: "policy".into(),
-        packets: sums.packets,
-        bytes: sums.bytes,
+        packets: totals.packets,
+        bytes: totals.bytes,
         connection: Some(DeniedConnection {
             direction,
             from,
@@ -374,8 +385,8 @@ fn row(
             icmp_type,
             policy,
             default: default.unwrap_or_default(),
-            first: clock(sums.first),
-            last: clock(sums.last),
+            first: clock(totals.first),
+            last: clock(totals.last),
             request: None,
         }),
     }

@@ -1,4 +1,5 @@
-//! Why a connection may be or may not, from what this node knows of the whole cluster.
+//! Implements `tartan explain`: reports whether a connection would be allowed, which rule decides, and which path its
+//! packets take. The answer is computed from this node's view of the cluster, without sending packets.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,173 +14,171 @@ use tartan_objects::call::HttpRequest;
 use tartan_objects::meta::Annotations;
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObject;
-use tartan_policy::explain::{self as walked, Flow};
+use tartan_policy::explain::{self as compiler, Flow};
 use tartan_policy::form::{Action, Kind, PolicyId};
 use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 use thiserror::Error;
 
 use crate::bgp::gaps;
 use crate::policy::endpoints::EndpointId;
-use crate::query::places::Places;
-use crate::query::{calls, ends, forwarding};
+use crate::query::topology::Topology;
+use crate::query::{forwarding, proxy, resolve};
 use crate::{Choice, Decision, PeerRoutes, Scope, World, addresses, paths};
 
-/// Requests come over TCP.
+/// HTTP requests are evaluated only for TCP connections.
 const TCP: u8 = 6;
 
-/// Why nothing can be said.
+/// The reason why a connection cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Unexplained {
-    /// There is no such pod.
     #[error(
         "the agent knows no pod {0}; check its name and namespace by `tartan endpoints` on its node. For a pod with `hostNetwork` write node:NAME"
     )]
     NoPod(PodName),
-    /// There is no such pod, but it may be on another node in a network without policy.
+    /// The pod is unknown, but it may be on another node in a network without policy.
     #[error(
         "this node knows no pod {0}: without `policy: true` it does not know the pods of other nodes. Write its address instead, which `tartan endpoints` shows on its node"
     )]
     NoLocalPod(PodName),
-    /// There is no such node.
     #[error("there is no node {0}; `tartan nodes` lists them")]
     NoNode(NodeName),
-    /// The two have no addresses of one family.
+    /// The client and the server have no address family in common.
     #[error("{from} and {to} have no address family in common")]
-    NoFamily {
-        /// The client.
-        from: Party,
-        /// The server.
-        to: Party,
-    },
+    NoFamily { from: Party, to: Party },
 }
 
-/// What a node knows of the ways to others, beside the cluster's state.
+/// The agent's runtime routing state, which is not part of the [`World`]: learned routes, probe results and BGP
+/// sessions.
 pub trait Ways {
-    /// The route that the node takes to an address, if a routing protocol has learned it.
+    /// Returns the route to an address, if it was learned from a routing protocol.
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow>;
 
-    /// What is wrong with the path to another node, for packets of a network and family.
+    /// Returns the current problem with the path to another node, for one network and address family.
     fn path_error(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<String>;
 
-    /// A router outside with which the node should have a BGP session, and has none.
+    /// Returns an external router whose BGP session is configured but down.
     fn missing_router(&self) -> Option<IpAddr>;
 }
 
-/// The way of packets that start on this node.
+/// The path of packets that this node sends, and any known problem with it.
 #[derive(Default)]
-struct Way {
+struct PathReport {
     path: Option<Path>,
     is_encrypted: bool,
-    /// The largest packet.
     mtu: Option<Mtu>,
     route: Option<RouteRow>,
-    /// Why packets are lost.
+    /// A known cause of packet loss.
     problem: Option<String>,
-    /// Why they may be lost.
+    /// A possible cause of packet loss.
     hint: Option<String>,
 }
 
-/// What becomes of a connection, and why.
+/// Returns the verdict for a connection and the reasons for it. If the names match several interfaces, a denied
+/// connection is reported in preference to an allowed one.
 ///
 /// # Errors
-/// When one of its ends is not known.
-pub fn explain(world: &World, asked: &Explain, ways: &impl Ways) -> Result<Explanation, Unexplained> {
-    let ends = ends::address_pairs(world, asked)?;
-    let count = ends.len();
-    let (denied, allowed): (Vec<Explanation>, Vec<Explanation>) = ends
+/// Fails if the client or the server is unknown, or if they have no address family in common.
+pub fn explain(world: &World, query: &Explain, routing: &impl Ways) -> Result<Explanation, Unexplained> {
+    let pairs = resolve::address_pairs(world, query)?;
+    let count = pairs.len();
+    let (denied, allowed): (Vec<Explanation>, Vec<Explanation>) = pairs
         .into_iter()
-        .map(|ends| explain_call(world, asked, ends, ways))
-        .partition(|told| told.verdict == Verdict::Deny);
-    let refused = denied.len();
+        .map(|pair| explain_pair(world, query, pair, routing))
+        .partition(|result| result.verdict == Verdict::Deny);
+    let denied_count = denied.len();
     let first = denied.into_iter().chain(allowed).next();
-    let none = || Unexplained::NoFamily { from: asked.source.clone(), to: asked.destination.clone() };
-    let mut told = first.ok_or_else(none)?;
+    let none = || Unexplained::NoFamily { from: query.source.clone(), to: query.destination.clone() };
+    let mut result = first.ok_or_else(none)?;
     if count > 1 {
-        told.reason = format!(
-            "several interfaces have these names, and {refused} of {count} connections between them are denied; \
+        result.reason = format!(
+            "several interfaces have these names, and {denied_count} of {count} connections between them are denied; \
              this one: {}",
-            told.reason
+            result.reason
         );
     }
-    Ok(told)
+    Ok(result)
 }
 
-/// What becomes of a connection to an address, which may be a node's with a port that leads to a pod.
-fn explain_call(
+/// Explains the connection between two addresses. If the destination is a host port of this node, follows it to the
+/// pod.
+fn explain_pair(
     world: &World,
-    asked: &Explain,
+    query: &Explain,
     (from, to): (IpAddr, IpAddr),
-    ways: &impl Ways,
+    routing: &impl Ways,
 ) -> Explanation {
-    let Some((port, pod)) = ends::published_port(world, to, asked) else {
-        return explain_addresses(world, asked, (from, to), None, ways);
+    let Some((port, pod)) = resolve::published_port(world, to, query) else {
+        return explain_addresses(world, query, (from, to), None, routing);
     };
-    // The client's node judges before it gives the connection its own address, and knows nothing of the pod.
-    let seen = world.seen(from, to);
+    // The client's node evaluates policies before it masquerades the connection, and does not know about the target
+    // pod.
+    let seen = world.visible_client(from, to);
     if seen != from {
-        let sent = explain_addresses(world, asked, (from, to), None, ways);
-        // Nobody asks policies about the node's own ports: the connection passes on.
-        if sent.verdict == Verdict::Deny && sent.direction != Some(Direction::Ingress) {
-            return sent;
+        let at_node = explain_addresses(world, query, (from, to), None, routing);
+        // Ignore an ingress denial: this node forwards the connection to the pod, so the policies for the node's own
+        // ports do not apply.
+        if at_node.verdict == Verdict::Deny && at_node.direction != Some(Direction::Ingress) {
+            return at_node;
         }
     }
-    let called = Flow::from_query(asked, seen, to);
-    let asked = Explain { port: port.to.get(), ..asked.clone() };
-    let told = explain_addresses(world, &asked, (seen, pod), Some(&called), ways);
-    let reason = format!("{port} leads to port {} of {pod}: {}", port.to, told.reason);
-    Explanation { from, reason, ..told }
+    let pre_dnat = Flow::from_query(query, seen, to);
+    let query = Explain { port: port.to.get(), ..query.clone() };
+    let result = explain_addresses(world, &query, (seen, pod), Some(&pre_dnat), routing);
+    let reason = format!("{port} leads to port {} of {pod}: {}", port.to, result.reason);
+    Explanation { from, reason, ..result }
 }
 
-/// `called` is the connection before its destination was translated, if it was.
+/// Explains a connection to its final destination. `pre_dnat` is the connection before destination NAT, if there was
+/// any.
 fn explain_addresses(
     world: &World,
-    asked: &Explain,
+    query: &Explain,
     (from, to): (IpAddr, IpAddr),
-    called: Option<&Flow>,
-    ways: &impl Ways,
+    pre_dnat: Option<&Flow>,
+    routing: &impl Ways,
 ) -> Explanation {
-    if let Some(reason) = ends::separation(world, from, to) {
-        return separated((from, to), reason);
+    if let Some(reason) = resolve::isolation_reason(world, from, to) {
+        return isolated_networks((from, to), reason);
     }
-    let flow = Flow::from_query(asked, from, to);
-    let (mut walk, exemption) = match asked.http.as_ref().filter(|_| flow.protocol == TCP) {
+    let flow = Flow::from_query(query, from, to);
+    let (mut explanation, exemption) = match query.http.as_ref().filter(|_| flow.protocol == TCP) {
         Some(http) => explain_request(world, &flow, http),
         None => explain_policies(world, world, &flow),
     };
-    let mut stopped_by = None;
-    if walk.verdict == Verdict::Allow
-        && let Some((node, told)) = forwarding::stopped_by(world, world, &flow, called.unwrap_or(&flow))
+    let mut denying_node = None;
+    if explanation.verdict == Verdict::Allow
+        && let Some((node, result)) = forwarding::denying_node(world, world, &flow, pre_dnat.unwrap_or(&flow))
     {
-        walk.steps.extend(told.steps);
-        walk = walked::Explanation { steps: walk.steps, ..told };
-        stopped_by = Some(node);
+        explanation.steps.extend(result.steps);
+        explanation = compiler::Explanation { steps: explanation.steps, ..result };
+        denying_node = Some(node);
     }
-    let mut reason = reason(exemption, &walk);
-    if let Some(node) = stopped_by {
+    let mut reason = reason(exemption, &explanation);
+    if let Some(node) = denying_node {
         reason = format!("{reason}; node {} does not pass it on", world.peers.name_of(&node));
     }
-    let missing = [missing_proxy(world, &flow, &walk), missing_account(world, &flow, &walk)];
+    let missing = [missing_proxy(world, &flow, &explanation), missing_account(world, &flow, &explanation)];
     for missing in missing.into_iter().flatten() {
         reason = format!("{reason}; {missing}");
     }
-    let seen = world.seen(from, to);
-    if seen != from && walk.steps.iter().any(|step| step.direction == Direction::Ingress) {
+    let seen = world.visible_client(from, to);
+    if seen != from && explanation.steps.iter().any(|step| step.direction == Direction::Ingress) {
         reason = format!("{reason}; the server sees the address of the client's node, {seen}");
     }
-    let layer = walk.decisive.as_ref().map(|step| match stopped_by {
+    let layer = explanation.decisive.as_ref().map(|step| match denying_node {
         Some(_) => Layer::Kernel,
         None => enforcing_layer(world, &flow, step),
     });
-    let layer = layer.or((!walk.allowed_requests.is_empty()).then_some(Layer::Proxy));
-    let Way { path, is_encrypted, mtu, route, problem, hint } = way_between(world, from, to, ways);
-    let decisive = walk.decisive.map(|step| report_step(world, &step));
+    let layer = layer.or((!explanation.allowed_requests.is_empty()).then_some(Layer::Proxy));
+    let PathReport { path, is_encrypted, mtu, route, problem, hint } = path_between(world, from, to, routing);
+    let decisive = explanation.decisive.map(|step| report_step(world, &step));
     Explanation {
         from,
         to,
-        verdict: walk.verdict,
+        verdict: explanation.verdict,
         direction: decisive.as_ref().map(|step| step.direction),
         rule: decisive.map(|step| step.rule),
-        steps: walk.steps.iter().map(|step| report_step(world, step)).collect(),
+        steps: explanation.steps.iter().map(|step| report_step(world, step)).collect(),
         path,
         sealed: is_encrypted,
         mtu: mtu.map(u32::from),
@@ -187,30 +186,31 @@ fn explain_addresses(
         problem,
         hint,
         reason,
-        calls: walk.allowed_requests,
+        calls: explanation.allowed_requests,
         layer,
     }
 }
 
-/// Why a connection may be or may not, as far as policies go, and why not all of them are asked.
+/// Evaluates the client's egress policies and the server's ingress policies. If one or both are skipped, also returns
+/// the reason.
 pub(crate) fn explain_policies(
     world: &World,
-    places: &impl Places,
+    topology: &impl Topology,
     flow: &Flow,
-) -> (walked::Explanation, Option<&'static str>) {
-    let mut all = walked::Explanation {
+) -> (compiler::Explanation, Option<&'static str>) {
+    let mut all = compiler::Explanation {
         verdict: Verdict::Allow,
         decisive: None,
         steps: Vec::new(),
         allowed_requests: Vec::new(),
     };
-    let (sides, exemption) = places.judged_sides(flow);
-    for side in sides {
-        let told = world.policy.book().explain_side(&places.flow_at(side, flow), side);
-        all.steps.extend(told.steps);
-        all.allowed_requests.extend(told.allowed_requests);
-        all.decisive = told.decisive.or(all.decisive);
-        if told.verdict == Verdict::Deny {
+    let (directions, exemption) = topology.evaluated_directions(flow);
+    for side in directions {
+        let result = world.policy.rulebook().explain_side(&topology.flow_at(side, flow), side);
+        all.steps.extend(result.steps);
+        all.allowed_requests.extend(result.allowed_requests);
+        all.decisive = result.decisive.or(all.decisive);
+        if result.verdict == Verdict::Deny {
             all.verdict = Verdict::Deny;
             break;
         }
@@ -218,49 +218,52 @@ pub(crate) fn explain_policies(
     (all, exemption)
 }
 
-/// The same of a request in the connection, of a client without a certificate.
+/// Evaluates the policies for one HTTP request from a client without a certificate. If the policies of an end are
+/// skipped, also returns the reason.
 fn explain_request(
     world: &World,
     flow: &Flow,
     http: &HttpRequest,
-) -> (walked::Explanation, Option<&'static str>) {
-    let (sides, exemption) = world.judged_sides(flow);
-    let book = world.policy.book();
-    let call = ProxyRequest {
+) -> (compiler::Explanation, Option<&'static str>) {
+    let (directions, exemption) = world.evaluated_directions(flow);
+    let rulebook = world.policy.rulebook();
+    let request = ProxyRequest {
         http: Some(NormalizedRequest::from(http)),
-        by_istio: calls::has_istios_proxy(world, flow.server),
+        by_istio: proxy::has_istio_proxy(world, flow.server),
     };
-    let told = match sides.as_slice() {
+    let result = match directions.as_slice() {
         [_, _] if world.flow_at(Direction::Ingress, flow) == *flow => {
-            book.explain_request(flow, &Certificate::None, &call)
+            rulebook.explain_request(flow, &Certificate::None, &request)
         }
-        // What the client's node opens stays open.
+        // A failsafe rule of the client's node allows egress, so only the server's rules are evaluated.
         [Direction::Ingress] => {
-            let calls = book.request_rules(flow, &Certificate::None);
-            let (verdict, decisive) = calls.evaluate(&call);
-            let steps: Vec<walked::Step> = decisive.cloned().into_iter().collect();
+            let rules = rulebook.request_rules(flow, &Certificate::None);
+            let (verdict, decisive) = rules.evaluate(&request);
+            let steps: Vec<compiler::Step> = decisive.cloned().into_iter().collect();
             let decisive = steps.first().cloned();
-            walked::Explanation { verdict, decisive, steps, allowed_requests: Vec::new() }
+            compiler::Explanation { verdict, decisive, steps, allowed_requests: Vec::new() }
         }
-        // Only the server's proxy judges requests, and nodes have none.
+        // Only the server's proxy evaluates requests, and a node has no proxy.
         _ => return explain_policies(world, world, flow),
     };
-    (told, exemption)
+    (result, exemption)
 }
 
-/// Who enforces what a step decides. Where the kernel does, it is the same for all calls.
-fn enforcing_layer(world: &World, flow: &Flow, decisive: &walked::Step) -> Layer {
-    let calls = || world.policy.book().request_rules(flow, &Certificate::None).describe();
-    let is_by_call = decisive.direction == Direction::Ingress && !calls().is_empty();
-    if is_by_call { Layer::Proxy } else { Layer::Kernel }
+/// Returns whether the kernel or the proxy enforces the deciding step. The kernel does if the verdict is the same for
+/// all requests.
+fn enforcing_layer(world: &World, flow: &Flow, decisive: &compiler::Step) -> Layer {
+    let request_rules = || world.policy.rulebook().request_rules(flow, &Certificate::None).describe();
+    let is_per_request = decisive.direction == Direction::Ingress && !request_rules().is_empty();
+    if is_per_request { Layer::Proxy } else { Layer::Kernel }
 }
 
-/// Why rules about requests let nothing in, if there are some that could have.
-fn missing_proxy(world: &World, flow: &Flow, walk: &walked::Explanation) -> Option<&'static str> {
-    let is_asking = |step: &walked::Step| {
+/// Returns a hint if the connection is denied and request rules could not match, because there is no service mesh or no
+/// proxy.
+fn missing_proxy(world: &World, flow: &Flow, explanation: &compiler::Explanation) -> Option<&'static str> {
+    let needs_proxy = |step: &compiler::Step| {
         step.needs_proxy && step.action.is_none() && step.direction == Direction::Ingress
     };
-    let is_denied = walk.verdict == Verdict::Deny && walk.steps.iter().any(is_asking);
+    let is_denied = explanation.verdict == Verdict::Deny && explanation.steps.iter().any(needs_proxy);
     let pods = addresses::pods_at(world, flow.server);
     if !is_denied || pods.is_empty() {
         return None;
@@ -270,30 +273,31 @@ fn missing_proxy(world: &World, flow: &Flow, walk: &walked::Explanation) -> Opti
     }
     let has_proxy = |pod: &EndpointId| {
         let has_own = world.policy.engine().endpoint(pod).is_some_and(|endpoint| endpoint.has_proxy);
-        has_own || world.policy.book().waypoint(pod).is_some()
+        has_own || world.policy.rulebook().waypoint(pod).is_some()
     };
-    let is_asked = pods.iter().all(has_proxy);
-    (!is_asked).then_some("rules about requests let nothing in, as the pod has no proxy")
+    let all_have_proxy = pods.iter().all(has_proxy);
+    (!all_have_proxy).then_some("rules about requests let nothing in, as the pod has no proxy")
 }
 
-/// Why rules about service accounts let a pod in nowhere, if its own is not known.
-fn missing_account(world: &World, flow: &Flow, walk: &walked::Explanation) -> Option<&'static str> {
+/// Returns a hint if the connection is denied and rules for service accounts could not match, because the client's
+/// service account is unknown.
+fn missing_account(world: &World, flow: &Flow, explanation: &compiler::Explanation) -> Option<&'static str> {
     let is_unknown = |pod: &EndpointId| {
         world.policy.engine().endpoint(pod).is_some_and(|endpoint| endpoint.account.is_none())
     };
-    let asks = |step: &walked::Step| {
-        let is_idle = step.action.is_none() && step.direction == Direction::Ingress;
-        is_idle && world.policy.book().matches_service_accounts(&step.policy)
+    let needs_account = |step: &compiler::Step| {
+        let is_unmatched = step.action.is_none() && step.direction == Direction::Ingress;
+        is_unmatched && world.policy.rulebook().matches_service_accounts(&step.policy)
     };
-    let is_missing = walk.verdict == Verdict::Deny
-        && walk.steps.iter().any(asks)
+    let is_missing = explanation.verdict == Verdict::Deny
+        && explanation.steps.iter().any(needs_account)
         && addresses::pods_at(world, flow.client).iter().any(is_unknown);
     is_missing.then_some(
         "the client's service account is not known: apply its Pod object, with `serviceAccountName`",
     )
 }
 
-fn report_step(world: &World, step: &walked::Step) -> Step {
+fn report_step(world: &World, step: &compiler::Step) -> Step {
     Step {
         direction: step.direction,
         verdict: match step.action {
@@ -321,7 +325,7 @@ pub(crate) fn rule_name(world: &World, id: &PolicyId, index: Option<usize>) -> R
         Kind::Object(kind) => {
             let full_name = ObjectName { namespace: namespace.clone(), name: name.clone() };
             let object = world.policy.object(kind, &full_name);
-            let annotations = object.and_then(|object| noted(object));
+            let annotations = object.and_then(|object| annotations_of(object));
             (kind.kind(), Some(kind.api_version().to_owned()), annotations)
         }
         Kind::Waypoint => ("Gateway", Some("gateway.networking.k8s.io/v1".to_owned()), None),
@@ -330,8 +334,9 @@ pub(crate) fn rule_name(world: &World, id: &PolicyId, index: Option<usize>) -> R
     RuleName { kind: kind.into(), api_version, namespace, name, index, source }
 }
 
-/// How packets go from this node. Of those that start on another one only the way of the answers is known.
-fn way_between(world: &World, from: IpAddr, to: IpAddr, ways: &impl Ways) -> Way {
+/// Describes the path of packets from `from` to `to`. If `from` is on another node, only problems with the return path
+/// are known.
+fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl Ways) -> PathReport {
     let is_here = |address| {
         addresses::node_of(world, address).or_else(|| addresses::node_at(world, address))
             == Some(world.local.id())
@@ -340,80 +345,81 @@ fn way_between(world: &World, from: IpAddr, to: IpAddr, ways: &impl Ways) -> Way
         let client = addresses::node_of(world, from).filter(|_| is_here(to));
         let problem = client.and_then(|node| {
             let network = addresses::network_of(world, from)?;
-            path_problem(world, &node, network, from, ways)
+            path_problem(world, &node, network, from, routing)
         });
-        return Way { problem, ..Way::default() };
+        return PathReport { problem, ..PathReport::default() };
     }
-    if let Some(mixed) = ends::mixed_attachments(world, from, to) {
-        return Way { problem: Some(mixed.to_string()), ..Way::default() };
+    if let Some(mixed) = resolve::mixed_attachments(world, from, to) {
+        return PathReport { problem: Some(mixed.to_string()), ..PathReport::default() };
     }
     if let Some(unused) = unused_address(world, to) {
-        return Way { problem: Some(unused), ..Way::default() };
+        return PathReport { problem: Some(unused), ..PathReport::default() };
     }
-    let route = ways.learned_route(to);
+    let route = routing.learned_route(to);
     let Some(peer) = addresses::node_of(world, to).filter(|node| *node != world.local.id()) else {
         let mtu = world.networks.containing(from).and_then(|network| paths::pod_mtu(world, network));
         let is_unknown = route.is_none()
             && addresses::node_of(world, to).or_else(|| addresses::node_at(world, to)).is_none();
-        let router = is_unknown.then(|| ways.missing_router()).flatten();
+        let router = is_unknown.then(|| routing.missing_router()).flatten();
         let hint = router.map(|router| {
             format!(
                 "no learned route leads to {to}, and the BGP session with {router} is down; see why: \
                  tartan bgp peers"
             )
         });
-        return Way { mtu, route, hint, ..Way::default() };
+        return PathReport { mtu, route, hint, ..PathReport::default() };
     };
     let Decision { choice, conditions, .. } = world.decide(&Scope::Peer(peer));
-    let Some(Choice::Peer(choice)) = choice else { return Way { route, ..Way::default() } };
-    let is_it = |reach: &&PeerRoutes| {
-        let mut stations = reach.stations.iter().flat_map(|stations| &stations.addresses);
+    let Some(Choice::Peer(choice)) = choice else { return PathReport { route, ..PathReport::default() } };
+    let covers_target = |routes: &&PeerRoutes| {
+        let mut stations = routes.stations.iter().flat_map(|stations| &stations.addresses);
         stations.any(|(address, _)| *address == to)
-            || reach.blocks.iter().any(|(block, _)| block.contains(to))
+            || routes.blocks.iter().any(|(block, _)| block.contains(to))
     };
-    let Some(reach) = choice.routes.iter().find(is_it) else {
-        // The same may hold for both families.
+    let Some(routes) = choice.routes.iter().find(covers_target) else {
+        // Use a set, because both address families may report the same reason.
         let reasons: BTreeSet<String> = conditions.iter().map(ToString::to_string).collect();
         let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
         let problem = Some(reasons).filter(|reasons| !reasons.is_empty());
-        return Way { route, problem, ..Way::default() };
+        return PathReport { route, problem, ..PathReport::default() };
     };
-    let network = world.networks.iter().find(|network| network.vxlan.vni == reach.vni);
+    let network = world.networks.iter().find(|network| network.vxlan.vni == routes.vni);
     let name = world.peers.name_of(&peer);
-    let problem = if reach.is_learned(&reach.selected) && route.is_none() {
+    let problem = if routes.is_learned(&routes.selected) && route.is_none() {
         let missing = gaps::missing_session(world, &peer).map(|condition| condition.to_string());
         Some(missing.unwrap_or_else(|| {
             let block = world.ipam.block_containing(to).map_or(Cidr::host(to), |(_, block, _)| *block);
             format!("no learned route leads to block {block} of node {name}; see why: tartan bgp peers")
         }))
     } else {
-        network.and_then(|network| path_problem(world, &peer, network, to, ways))
+        network.and_then(|network| path_problem(world, &peer, network, to, routing))
     };
-    let mtu = reach.mtu.or_else(|| network.and_then(|network| paths::pod_mtu(world, network)));
-    let path = reach.selected.path;
+    let mtu = routes.mtu.or_else(|| network.and_then(|network| paths::pod_mtu(world, network)));
+    let path = routes.selected.path;
     let is_encrypted = paths::cipher_of(world, &peer, path).is_some();
-    Way { path: Some(path), is_encrypted, mtu, route, problem, hint: None }
+    PathReport { path: Some(path), is_encrypted, mtu, route, problem, hint: None }
 }
 
-/// What is wrong with the path to a pod of another node.
+/// Returns the current problem with the path to a pod on another node.
 fn path_problem(
     world: &World,
     node: &NodeId,
     network: &Network,
     pod: IpAddr,
-    ways: &impl Ways,
+    routing: &impl Ways,
 ) -> Option<String> {
-    let error = ways.path_error(node, &network.name, Family::of(pod))?;
+    let error = routing.path_error(node, &network.name, Family::of(pod))?;
     Some(format!("node {}: {error}", world.peers.name_of(node)))
 }
 
-/// Says so if an address is for pods, and no pod has it. Without policy nodes know the pods of others in a segment only.
+/// Returns a message if an address is in a pool but no pod has it. A remote address can be checked only in a network
+/// with policy or in a segment, because nodes do not otherwise know each other's pods.
 fn unused_address(world: &World, address: IpAddr) -> Option<String> {
     let network = world.networks.containing(address)?;
     let is_own = || addresses::node_of(world, address).is_none_or(|node| node == world.local.id());
     let is_known = network.policy || network.is_segment() || is_own();
     let is_gateway = |pool: Cidr| network.is_segment() && tartan_ipam::gateway(&pool) == address;
-    let is_of_node = || addresses::node_at(world, address).is_some() || network.ranges().any(is_gateway);
+    let is_node_address = || addresses::node_at(world, address).is_some() || network.ranges().any(is_gateway);
     let is_used = || {
         let mut own = world.workloads.interfaces();
         own.any(|endpoint| endpoint.addresses.contains(&address))
@@ -422,12 +428,12 @@ fn unused_address(world: &World, address: IpAddr) -> Option<String> {
                 .remote_endpoints(&world.networks, &world.ipam)
                 .any(|remote| remote.addresses.contains(&address))
     };
-    let is_unused = is_known && !is_of_node() && !is_used();
+    let is_unused = is_known && !is_node_address() && !is_used();
     is_unused.then(|| format!("no pod has {address}, which is in a pool of network {}", network.name))
 }
 
-/// The answer about a connection that no node lets pass.
-fn separated((from, to): (IpAddr, IpAddr), reason: String) -> Explanation {
+/// Returns the explanation for a connection between two networks that are isolated from each other.
+fn isolated_networks((from, to): (IpAddr, IpAddr), reason: String) -> Explanation {
     Explanation {
         from,
         to,
@@ -447,11 +453,12 @@ fn separated((from, to): (IpAddr, IpAddr), reason: String) -> Explanation {
     }
 }
 
-fn reason(exemption: Option<&'static str>, walk: &walked::Explanation) -> String {
-    let Some(step) = &walk.decisive else {
-        let is_about_some = !walk.steps.is_empty();
-        let nobody = if is_about_some { "no policy denies it" } else { "no policy is about either end" };
-        return exemption.unwrap_or(nobody).into();
+fn reason(exemption: Option<&'static str>, explanation: &compiler::Explanation) -> String {
+    let Some(step) = &explanation.decisive else {
+        let has_policies = !explanation.steps.is_empty();
+        let default_reason =
+            if has_policies { "no policy denies it" } else { "no policy is about either end" };
+        return exemption.unwrap_or(default_reason).into();
     };
     let whose = match step.direction {
         Direction::Egress => "what the client may send",
@@ -461,7 +468,7 @@ fn reason(exemption: Option<&'static str>, walk: &walked::Explanation) -> String
     if step.replies_denied {
         return format!("{policy} has doNotTrack and allows it, but no rule allows the answers: write one");
     }
-    match (step.rule, walk.verdict) {
+    match (step.rule, explanation.verdict) {
         (Some(rule), Verdict::Allow) if step.action == Some(Action::Pass) => {
             format!("{policy}, rule {rule}, passes it on, and no tier behind denies it: {whose}")
         }
@@ -471,8 +478,8 @@ fn reason(exemption: Option<&'static str>, walk: &walked::Explanation) -> String
     }
 }
 
-/// What programs have noted about an object with rules.
-fn noted(object: &PolicyObject) -> Option<&Annotations> {
+/// Returns the annotations of a policy object, for the kinds that can decide a verdict.
+fn annotations_of(object: &PolicyObject) -> Option<&Annotations> {
     Some(match object {
         PolicyObject::CalicoNetworkPolicy(object) => &object.metadata.annotations,
         PolicyObject::GlobalNetworkPolicy(object) => &object.metadata.annotations,

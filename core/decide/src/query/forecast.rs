@@ -1,4 +1,5 @@
-//! The effect of policies on connections: what other objects would change, which rules do nothing, who may talk to whom.
+//! Analyzes the effect of policies: what a proposed change would do, which rules are ineffective, and which connections
+//! are allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,91 +15,96 @@ use tartan_policy::form::PolicyId;
 
 use crate::World;
 use crate::policy::failsafe;
-use crate::query::places::PlaceMap;
-use crate::query::{explain, forwarding, places, survey};
+use crate::query::topology::TopologySnapshot;
+use crate::query::{explain, forwarding, survey, topology};
 
-/// The most connections that are listed.
-const MOST_CONNECTIONS: usize = 10_000;
+const MAX_LISTED_CONNECTIONS: usize = 10_000;
 
-/// What becomes of connections if the cluster changes.
+/// The predicted effect of a change to the cluster's objects on connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Forecast {
-    /// Connections that would get another verdict.
+    /// The connections whose verdict would change.
     pub verdicts: Vec<VerdictChange>,
-    /// Living connections that would end.
+    /// The established connections that would be cut.
     pub connections: Vec<EndingConnection>,
-    /// How many groups of pods and addresses were not compared, as there are too many.
+    /// The number of groups of equivalent pods and addresses that were not compared, because the analysis limit was
+    /// exceeded.
     pub left_out: u64,
 }
 
 impl Forecast {
-    /// Compares the cluster as it is with what it would be.
+    /// Compares the current World with the World after a proposed change.
     pub fn new(before: &World, after: &World, connections: &[Connection]) -> Forecast {
-        let is_open = |node: &str, direction, family| open_ports(before, node, direction, family);
-        let will_be_open = |node: &str, direction, family| open_ports(after, node, direction, family);
-        let is_alike = places::place_map(before) == places::place_map(after);
-        let (found, words) = survey::survey(before, |was| {
-            survey::survey(after, |will_be| {
-                let found = differences_with_open_ports(was, will_be, [&is_open, &will_be_open], is_alike);
-                (found, name_sample_addresses(&[was, will_be]))
+        let open_before = |node: &str, direction, family| open_ports(before, node, direction, family);
+        let open_after = |node: &str, direction, family| open_ports(after, node, direction, family);
+        let is_same_topology = topology::snapshot(before) == topology::snapshot(after);
+        let (differences, address_names) = survey::survey(before, |old| {
+            survey::survey(after, |new| {
+                let differences =
+                    differences_with_open_ports(old, new, [&open_before, &open_after], is_same_topology);
+                (differences, name_sample_addresses(&[old, new]))
             })
         });
-        let called = |policy: &PolicyId, rule| explain::rule_name(after, policy, rule);
+        let rule_name = |policy: &PolicyId, rule| explain::rule_name(after, policy, rule);
         Forecast {
-            verdicts: found.changes.iter().map(|change| change.row(&called, &words)).collect(),
+            verdicts: differences
+                .changes
+                .iter()
+                .map(|change| change.row(&rule_name, &address_names))
+                .collect(),
             connections: ending_connections(before, after, connections),
-            left_out: found.left_out,
+            left_out: differences.left_out,
         }
     }
 }
 
-/// Returns those of this node's living connections that would end if the cluster were another: 10,000 at most.
+/// Returns up to 10,000 of this node's established connections that would be cut if `world` changed to `after`.
 pub fn ending_connections(world: &World, after: &World, connections: &[Connection]) -> Vec<EndingConnection> {
-    let (places, new_places) = (places::place_map(world), places::place_map(after));
+    let (topology, new_topology) = (topology::snapshot(world), topology::snapshot(after));
     survey::survey(after, |survey| {
         let by_address = by_address(survey.parties);
         let row = |connection: &Connection| {
-            let by = denying(after, &new_places, connection)?;
-            // A connection that is refused now is about to end anyway.
-            if denying(world, &places, connection).is_some() {
+            let step = denying_step(after, &new_topology, connection)?;
+            // A connection that is already denied will be cut regardless of the change.
+            if denying_step(world, &topology, connection).is_some() {
                 return None;
             }
             let protocol = ProtocolNumber(connection.protocol);
             let port = |port: u16| protocol.has_ports().then_some(port);
             Some(EndingConnection {
-                direction: by.direction,
+                direction: step.direction,
                 from: end(&by_address, connection.client.ip()),
                 to: end(&by_address, connection.server.ip()),
                 protocol: protocol.word(),
                 client_port: port(connection.client.port()),
                 port: port(connection.server.port()),
-                rule: Some(explain::rule_name(after, &by.policy, by.rule)),
+                rule: Some(explain::rule_name(after, &step.policy, step.rule)),
             })
         };
-        connections.iter().filter_map(row).take(MOST_CONNECTIONS).collect()
+        connections.iter().filter_map(row).take(MAX_LISTED_CONNECTIONS).collect()
     })
 }
 
-/// Returns rules that do not do what they seem to.
+/// Returns findings about rules that probably do not have their intended effect.
 pub fn lint_policies(world: &World) -> Vec<LintRow> {
-    let called = |policy: &PolicyId, rule| explain::rule_name(world, policy, rule);
-    survey::survey(world, lint).iter().map(|finding| finding.row(&called)).collect()
+    let rule_name = |policy: &PolicyId, rule| explain::rule_name(world, policy, rule);
+    survey::survey(world, lint).iter().map(|finding| finding.row(&rule_name)).collect()
 }
 
 /// Returns the selectors that match nothing, in the policies with these names (`NAME` or `NAMESPACE/NAME`).
 pub fn unmatched_selectors(world: &World, names: &BTreeSet<String>) -> Vec<LintRow> {
-    let called = |policy: &PolicyId, rule| explain::rule_name(world, policy, rule);
+    let rule_name = |policy: &PolicyId, rule| explain::rule_name(world, policy, rule);
     let is_named = |PolicyId { name, namespace, .. }: &PolicyId| match namespace {
         Some(namespace) => names.contains(&format!("{namespace}/{name}")),
         None => names.contains(name.as_str()),
     };
     survey::survey(world, |survey| unmatched(survey, &is_named))
         .iter()
-        .map(|finding| finding.row(&called))
+        .map(|finding| finding.row(&rule_name))
         .collect()
 }
 
-/// Whether packets to an address go to many receivers: it is a multicast address, or the broadcast address of pods.
+/// Returns true if the address is a multicast address, the limited broadcast address, or a segment's broadcast address.
 pub fn is_group_address(world: &World, address: IpAddr) -> bool {
     let IpAddr::V4(ipv4) = address else { return address.is_multicast() };
     let segments = world.networks.iter().filter(|network| network.is_segment());
@@ -107,39 +113,41 @@ pub fn is_group_address(world: &World, address: IpAddr) -> bool {
         || segments.flat_map(|it| it.ranges()).any(|it| it.last() == address)
 }
 
-/// Returns how many groups [`World::allowed_connections`] leaves out.
+/// Returns the number of groups of equivalent pods and addresses that [`allowed_connections`] skips because of the
+/// analysis limit.
 pub fn skipped_groups(world: &World) -> u64 {
     survey::survey(world, groups_left_out)
 }
 
-/// Returns who may talk to whom.
+/// Returns the graph of allowed connections.
 pub fn allowed_connections(world: &World) -> Vec<GraphEdge> {
-    let (edges, words) = survey::survey(world, |survey| (edges(survey), name_sample_addresses(&[survey])));
-    edges.iter().map(|edge| edge.row(&words)).collect()
+    let (edges, address_names) =
+        survey::survey(world, |survey| (edges(survey), name_sample_addresses(&[survey])));
+    edges.iter().map(|edge| edge.row(&address_names)).collect()
 }
 
-/// The rule that denies a connection, if one does.
-fn denying(world: &World, places: &PlaceMap, connection: &Connection) -> Option<Step> {
+/// Returns the rule or tier default that denies a connection, or `None` if the connection is allowed.
+fn denying_step(world: &World, topology: &TopologySnapshot, connection: &Connection) -> Option<Step> {
     let Connection { protocol, client, server } = *connection;
     let (port, client_port) = (server.port(), client.port());
     let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
     let flow = world.policy.aliases().evaluated(flow);
-    let (told, _) = explain::explain_policies(world, places, &flow);
-    if told.verdict == Verdict::Deny {
-        return told.decisive;
+    let (explanation, _) = explain::explain_policies(world, topology, &flow);
+    if explanation.verdict == Verdict::Deny {
+        return explanation.decisive;
     }
-    forwarding::stopped_by(world, places, &flow, &flow).and_then(|(_, told)| told.decisive)
+    forwarding::denying_node(world, topology, &flow, &flow).and_then(|(_, explanation)| explanation.decisive)
 }
 
-/// The ports of a node that stay open for everybody whatever policies say: protocol, first and last port.
+/// Returns a node's failsafe ports that are open to all addresses, as (protocol, first port, last port).
 fn open_ports(world: &World, node: &str, direction: Direction, family: Family) -> Vec<(u8, u16, u16)> {
     let Ok(node) = node.parse() else { return Vec::new() };
-    let open = failsafe::rules_of(&world.policy, world.policy_inputs(), &node).into_iter();
-    let open = open.filter(|open| open.direction == direction && open.peers == Cidr::everything(family));
-    open.map(|open| (open.protocol, open.port.unwrap_or(0), open.port.unwrap_or(u16::MAX))).collect()
+    let rules = failsafe::node_rules(&world.policy, world.policy_inputs(), &node).into_iter();
+    let rules = rules.filter(|rule| rule.direction == direction && rule.peers == Cidr::everything(family));
+    rules.map(|rule| (rule.protocol, rule.port.unwrap_or(0), rule.port.unwrap_or(u16::MAX))).collect()
 }
 
-/// Pods and nodes by their addresses.
+/// Indexes the pods and nodes by address. Sample addresses are omitted.
 fn by_address(parties: &[Party]) -> BTreeMap<IpAddr, &Party> {
     let is_known = |party: &&Party| party.node.is_some() || party.name.parse::<IpAddr>().is_err();
     let named = parties.iter().filter(is_known);

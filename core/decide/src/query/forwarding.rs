@@ -1,4 +1,5 @@
-//! Host endpoints that connections of pods pass on their way: policies with `applyOnForward` and their like are asked there.
+//! Evaluates host endpoint policies for pod connections that a node forwards. These are Calico policies with
+//! `applyOnForward`, `preDNAT` or `doNotTrack`.
 
 use std::net::IpAddr;
 
@@ -10,42 +11,44 @@ use crate::World;
 use crate::policy::endpoints::EndpointId;
 use crate::policy::host_links;
 use crate::policy::hosts::Host;
-use crate::query::places::Places;
+use crate::query::topology::Topology;
 
-/// The node of a pod that does not pass a connection on, and why; None if all do. `called` is the same connection as its client
-/// opens it, before any translation.
-pub(crate) fn stopped_by(
+/// Returns the node whose host endpoint denies a pod's connection, with the explanation. Both the client's node and the
+/// server's node are checked. `pre_dnat` is the same connection as the client opened it, before any NAT.
+pub(crate) fn denying_node(
     world: &World,
-    places: &impl Places,
+    topology: &impl Topology,
     flow: &Flow,
-    called: &Flow,
+    pre_dnat: &Flow,
 ) -> Option<(NodeId, Explanation)> {
-    if !places.judges_passing() {
+    if !topology.has_forwarding_policies() {
         return None;
     }
     let Flow { client, server, .. } = *flow;
-    let is_translated = called.server != server;
-    let ends = [
+    let is_translated = pre_dnat.server != server;
+    let crossings = [
         (Direction::Egress, client, server, server),
-        (Direction::Ingress, server, client, if is_translated { called.server } else { client }),
+        (Direction::Ingress, server, client, if is_translated { pre_dnat.server } else { client }),
     ];
-    ends.into_iter().find_map(|(direction, pod, other, towards)| {
-        let (node, _) = places.pod_at(pod)?;
-        let at = |address| places.node_with(address).or_else(|| Some(places.pod_at(address)?.0));
-        if at(other) == Some(node) {
+    crossings.into_iter().find_map(|(direction, pod, other, towards)| {
+        let (node, _) = topology.locate_pod(pod)?;
+        let node_of =
+            |address| topology.node_with_address(address).or_else(|| Some(topology.locate_pod(address)?.0));
+        if node_of(other) == Some(node) {
             return None;
         }
-        let is_own = places.node_with(towards) == Some(node);
+        let is_own = topology.node_with_address(towards) == Some(node);
         let host = EndpointId::Host(host_towards(world, &node, towards, is_own)?);
-        let [flow, called] = [flow, called].map(|flow| places.flow_at(direction, flow));
-        let called = Some(&called).filter(|called| !places.leaves_open(node, direction, called));
-        let told = world.policy.engine().explain_host(&host, direction, &flow, called);
-        (told.verdict == Verdict::Deny).then_some((node, told))
+        let [flow, pre_dnat] = [flow, pre_dnat].map(|flow| topology.flow_at(direction, flow));
+        let pre_dnat = Some(&pre_dnat).filter(|pre_dnat| !topology.is_failsafe(node, direction, pre_dnat));
+        let explanation = world.policy.engine().explain_host(&host, direction, &flow, pre_dnat);
+        (explanation.verdict == Verdict::Deny).then_some((node, explanation))
     })
 }
 
-/// The host endpoint of the link by which a node passes packets on: the one to a pod, or with an own address that was called.
-/// Everybody else is taken to be behind the uplink.
+/// Returns the host endpoint of the interface through which a node forwards packets to or from `other`. `is_own` is
+/// true if `other` is the node's own address. Addresses that are neither the node's nor in a pod range are assumed to
+/// be behind the uplink.
 fn host_towards(world: &World, id: &NodeId, other: IpAddr, is_own: bool) -> Option<Name> {
     let node = match *id == world.local.id() {
         true => world.local.node(),
@@ -55,8 +58,8 @@ fn host_towards(world: &World, id: &NodeId, other: IpAddr, is_own: bool) -> Opti
     let is_known = is_own || world.networks.containing(other).is_some();
     let is_other_family = |address: &IpAddr| address.is_ipv4() != other.is_ipv4();
     let address = if is_known { other } else { node.all_addresses().min_by_key(is_other_family)? };
-    let known = world.policy.hosts().all().iter();
+    let all_hosts = world.policy.hosts().all().iter();
     let hosts: Vec<(&Name, &Host)> =
-        known.filter(|(_, host)| host.node.as_str() == node.name.as_str()).collect();
+        all_hosts.filter(|(_, host)| host.node.as_str() == node.name.as_str()).collect();
     host_links::host_at(&world.policy, world.policy_inputs(), &hosts, Some(&node), address).cloned()
 }

@@ -1,4 +1,4 @@
-//! What a node tells people of what it knows.
+//! Builds the reports that CLI commands such as `tartan nodes` and `tartan status` show, and the result of a CNI ADD.
 
 use std::net::IpAddr;
 
@@ -17,18 +17,17 @@ use crate::lower::endpoint::{host_mac, pod_address, routes_of};
 use crate::workloads::names::other_names;
 use crate::{Choice, Condition, EndpointChoice, PeerRoutes, PodNetwork, Scope, Update, World, paths};
 
-/// What probes tell of a peer.
+/// The results of probing a peer.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Probed {
-    /// Whether it answers.
     pub health: PeerHealth,
-    /// How soon, in milliseconds.
+    /// The round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
-    /// What is wrong, in words.
+    /// A description of the problem, if there is one.
     pub reason: Option<String>,
 }
 
-/// `tartan nodes`; `alive` tells whose lease is renewed.
+/// Returns the rows of `tartan nodes`. `alive` returns true for a node that is renewing its lease.
 pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeRow> {
     let row = |node: &Node| NodeRow {
         name: node.name.clone(),
@@ -44,7 +43,8 @@ pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeR
     sorted(world.peers.all().map(row).collect(), |row: &NodeRow| row.name.clone())
 }
 
-/// `tartan peers`; `since` tells since when a peer's path is in use, `probed` what probes tell of it.
+/// Returns the rows of `tartan peers`. `since` returns the time at which a peer's current path was selected, and
+/// `probed` returns the peer's probe results.
 pub fn report_peers(
     world: &World,
     since: impl Fn(&NodeId) -> Option<String>,
@@ -61,37 +61,37 @@ pub fn report_peers(
 
 fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<String>) -> PeerRow {
     let decision = world.decide(&Scope::Peer(peer.id));
-    let reach = match decision.choice {
+    let routes = match decision.choice {
         Some(Choice::Peer(choice)) => choice.routes,
         _ => Vec::new(),
     };
-    let notes = decision.conditions.into_iter().filter_map(|note| match note {
+    let unavailable = decision.conditions.into_iter().filter_map(|condition| match condition {
         Condition::NoPath { path, reason, .. } => Some((path, reason)),
         _ => None,
     });
-    let better = reach.iter().flat_map(|reach| &reach.rejected);
-    let better = better.map(|blocked| (blocked.path, blocked.reason.clone()));
-    let worst = worst(&reach);
-    let cipher = worst.and_then(|reach| paths::cipher_of(world, &peer.id, reach.selected.path));
-    let plain = paths::plain_reason(world, peer).filter(|_| cipher.is_none());
-    let plain = plain.map(|reason| (Path::Sleeve, reason));
+    let rejected = routes.iter().flat_map(|routes| &routes.rejected);
+    let rejected = rejected.map(|blocked| (blocked.path, blocked.reason.clone()));
+    let worst = worst(&routes);
+    let cipher = worst.and_then(|routes| paths::cipher_of(world, &peer.id, routes.selected.path));
+    let unencrypted = paths::plain_reason(world, peer).filter(|_| cipher.is_none());
+    let unencrypted = unencrypted.map(|reason| (Path::Sleeve, reason));
     let mut blocked: Vec<RejectedPathRow> = Vec::new();
-    for (path, reason) in better.chain(notes).chain(plain) {
+    for (path, reason) in rejected.chain(unavailable).chain(unencrypted) {
         let row = RejectedPathRow { path, code: reason.code().into(), reason: reason.to_string() };
         if !blocked.contains(&row) {
             blocked.push(row);
         }
     }
-    let mtu = |own: &Node, reach: &PeerRoutes| {
-        paths::mtu_to(world, own, peer, &reach.selected, reach.stations.is_some())
+    let mtu = |own: &Node, routes: &PeerRoutes| {
+        paths::mtu_to(world, own, peer, &routes.selected, routes.stations.is_some())
     };
     PeerRow {
         node: peer.name.clone(),
-        address: worst.map(|reach| reach.selected.underlay.remote),
-        path: worst.map(|reach| reach.selected.path),
+        address: worst.map(|routes| routes.selected.underlay.remote),
+        path: worst.map(|routes| routes.selected.path),
         sealed: cipher.is_some(),
         cipher,
-        mtu: own.and_then(|own| reach.iter().map(|reach| mtu(own, reach)).min()),
+        mtu: own.and_then(|own| routes.iter().map(|routes| mtu(own, routes)).min()),
         rtt_ms: None,
         health: PeerHealth::default(),
         reason: None,
@@ -102,7 +102,7 @@ fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<Str
     }
 }
 
-/// `tartan endpoints`; `ready` tells whether everything of one is in the kernel.
+/// Returns the rows of `tartan endpoints`. `ready` returns true if an endpoint is fully programmed in the kernel.
 pub fn report_endpoints(
     world: &World,
     denied: &[DeniedRow],
@@ -130,7 +130,7 @@ pub fn report_endpoints(
     sorted(rows, |row: &EndpointRow| row.pod.clone())
 }
 
-/// `tartan ipam`.
+/// Returns the rows of `tartan ipam`, one for each block.
 pub fn report_ipam(world: &World) -> Vec<IpamRow> {
     let row = |(network, block, owner): (&NetworkName, &Cidr, &NodeId)| IpamRow {
         network: network.clone(),
@@ -143,7 +143,8 @@ pub fn report_ipam(world: &World) -> Vec<IpamRow> {
     world.ipam.blocks().map(row).collect()
 }
 
-/// `tartan routes`: the routes that the cluster's state calls for, with what they are for and whether the kernel has them.
+/// Returns the rows of `tartan routes`: the routes derived from the cluster's state, each with its purpose and whether
+/// it is installed in the kernel.
 pub fn report_routes(world: &World, installed: impl Fn(&Row) -> bool) -> Vec<RouteRow> {
     let mut rows = Vec::new();
     for scope in world.scopes() {
@@ -170,7 +171,7 @@ fn purpose_of(world: &World, choice: &Choice) -> String {
     }
 }
 
-/// The networks as `tartan status` shows them.
+/// Returns the networks for `tartan status`.
 pub fn report_networks(world: &World) -> Vec<NetworkStatus> {
     world
         .networks
@@ -184,7 +185,7 @@ pub fn report_networks(world: &World) -> Vec<NetworkStatus> {
         .collect()
 }
 
-/// The uplink as `tartan status` shows it.
+/// Returns the uplink for `tartan status`.
 pub fn report_uplink(world: &World) -> Option<UplinkStatus> {
     world.local.uplink().map(|uplink| UplinkStatus {
         interface: uplink.name.clone(),
@@ -193,18 +194,18 @@ pub fn report_uplink(world: &World) -> Option<UplinkStatus> {
     })
 }
 
-/// Everything that is wanted now, and every note.
+/// Returns the desired rows of all scopes, and all warnings.
 pub fn desired_state(world: &World) -> (Rows, Vec<String>) {
     let mut rows = Rows::default();
-    let mut notes = Vec::new();
+    let mut warnings = Vec::new();
     for scope in world.scopes() {
         let decision = world.decide(&scope);
         rows.extend(decision.choice.iter().flat_map(|choice| crate::lower(choice, None)));
-        notes.extend(decision.conditions.iter().map(ToString::to_string));
+        warnings.extend(decision.conditions.iter().map(ToString::to_string));
     }
-    // Which routes will be learned from routers outside is not known.
-    notes.extend(gaps::bgp_warnings(world, |_| true).iter().map(ToString::to_string));
-    (rows, notes)
+    // The routes that external routers will announce are unknown here, so assume that they reach every node.
+    warnings.extend(gaps::bgp_warnings(world, |_| true).iter().map(ToString::to_string));
+    (rows, warnings)
 }
 
 fn all_blocks_of(world: &World, id: &NodeId) -> Vec<Cidr> {
@@ -216,7 +217,8 @@ fn pool_of(world: &World, network: &NetworkName, block: &Cidr) -> Cidr {
     pools.find(|pool| pool.covers(block)).unwrap_or(*block)
 }
 
-/// Pods that run on this node with an address of a network, and without an interface in any.
+/// Returns the pods that run on this node with an address from one of the networks, but have no interface in any
+/// network.
 pub fn pods_without_interface(world: &World) -> impl Iterator<Item = &PodName> {
     let is_in_network = move |address: &IpAddr| world.networks.containing(*address).is_some();
     let has_interface =
@@ -238,13 +240,14 @@ pub fn has_object(world: &World, key: &ObjectKey) -> bool {
     }
 }
 
-/// What is shown where networks or families reach a peer by several paths: the one with the most better ones.
-pub fn worst(reach: &[PeerRoutes]) -> Option<&PeerRoutes> {
-    // Of equals the first.
-    reach.iter().rev().max_by_key(|reach| (reach.selected.path, reach.rejected.len()))
+/// Returns the routes with the least preferred path. Reports show that path if networks or address families reach a
+/// peer by different paths.
+pub fn worst(routes: &[PeerRoutes]) -> Option<&PeerRoutes> {
+    // `max_by_key` returns the last of equal elements, so reverse the order to get the first.
+    routes.iter().rev().max_by_key(|routes| (routes.selected.path, routes.rejected.len()))
 }
 
-/// The answer to the runtime for an interface that is in the kernel, without name servers.
+/// Builds the CNI ADD result for an interface that is programmed in the kernel. The caller adds the name servers.
 pub fn added(choice: &EndpointChoice) -> Added {
     let endpoint = &choice.endpoint;
     let pairs = || endpoint.addresses.iter().copied().zip(&choice.networks);
@@ -267,7 +270,7 @@ fn added_ip(address: IpAddr, network: &PodNetwork) -> AddedIp {
     AddedIp { address: pod_address(address, network), gateway: network.gateway }
 }
 
-/// Reports a route without saying what it is for, or who it was learned from.
+/// Converts a route to a report row, leaving its purpose and sources empty.
 pub fn report_route(route: &Route, installed: bool) -> RouteRow {
     let next_hop =
         |hop: &NextHop| NextHopRow { gateway: hop.gateway, dev: hop.link.clone(), weight: hop.weight.get() };

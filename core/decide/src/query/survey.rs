@@ -1,4 +1,4 @@
-//! Everybody whom policies may be about, for questions about all of them at once.
+//! Prepares the input for analyses of all policies at once, such as linting and the connection graph.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,18 +10,17 @@ use tartan_policy::analysis::{Party, Survey};
 use crate::policy::endpoints::EndpointId;
 use crate::policy::host_links;
 use crate::policy::state::PolicyInputs;
-use crate::query::places;
-use crate::query::places::Places;
+use crate::query::topology::{self, Topology};
 use crate::{World, addresses};
 
-/// Has rules asked about everybody. At a node's own end, what stays open there whatever policies say is asked about, too.
-pub(crate) fn survey<R>(world: &World, with: impl FnOnce(&Survey<'_, EndpointId>) -> R) -> R {
-    let (parties, places) = (all_parties(world), places::place_map(world));
-    let asked = |client: IpAddr, server: IpAddr| places.asked_ends(client, server);
-    with(&Survey { book: world.policy.book(), parties: &parties, evaluated_ends: &asked })
+/// Calls `analyze` with a [`Survey`]: the policies, and all clients and servers that they may apply to. The survey
+/// ignores failsafe rules, so it evaluates a node's policies even for failsafe ports.
+pub(crate) fn survey<R>(world: &World, analyze: impl FnOnce(&Survey<'_, EndpointId>) -> R) -> R {
+    let (parties, topology) = (all_parties(world), topology::snapshot(world));
+    let evaluated_ends = |client: IpAddr, server: IpAddr| topology.evaluated_ends(client, server);
+    analyze(&Survey { book: world.policy.rulebook(), parties: &parties, evaluated_ends: &evaluated_ends })
 }
 
-/// Whether there are staged policies.
 pub fn has_staged_policies(world: &World) -> bool {
     let is_staged = |kind| {
         matches!(
@@ -31,11 +30,11 @@ pub fn has_staged_policies(world: &World) -> bool {
                 | PolicyObjectKind::StagedKubernetesNetworkPolicy
         )
     };
-    world.policy.book().objects().any(|object| is_staged(object.kind()))
+    world.policy.rulebook().objects().any(|object| is_staged(object.kind()))
 }
 
-/// Pods of networks with policies, nodes, their addresses on other links, and one of each sort of address that nobody is known to
-/// have.
+/// Returns all clients and servers to analyze: the pods in networks with policy, the nodes, the addresses of host
+/// endpoints, and a sample address for each class of external addresses that the rules distinguish.
 fn all_parties(world: &World) -> Vec<Party> {
     let own = world.workloads.interfaces();
     let own = own.map(|own| (&own.pod, &own.network, own.addresses.clone()));
@@ -58,7 +57,7 @@ fn all_parties(world: &World) -> Vec<Party> {
     }
     let mut known: BTreeSet<IpAddr> =
         parties.values().flat_map(|party| party.addresses.iter().copied()).collect();
-    let others = world.policy.hosts().addresses().chain(world.policy.book().sample_addresses());
+    let others = world.policy.hosts().addresses().chain(world.policy.rulebook().sample_addresses());
     let others = others.filter(|address| known.insert(*address));
     let links = addresses::addresses_by_link(world);
     let others = others.map(|address| {

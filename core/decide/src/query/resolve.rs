@@ -1,4 +1,5 @@
-//! The addresses that a question about a connection is about: a name may have several, and a port of a node may lead to a pod.
+//! Resolves the client and server of a `tartan explain` query to addresses. A name can have several addresses, and a
+//! node's host port can lead to a pod.
 
 use std::net::IpAddr;
 
@@ -9,35 +10,37 @@ use tartan_model::{Family, HostPort, PodName};
 use crate::networks::egress;
 use crate::{Condition, Phase, Unexplained, World, addresses, containers};
 
-/// The most connections that are judged for one question.
+/// Maximum number of address pairs that are evaluated for one query.
 const MAX_PAIRS: usize = 100;
 
-/// Returns the addresses of client and server: those in one network if the two share one, and several pairs only if several
-/// interfaces there have the name. There are none if the two have no family in common.
-pub(crate) fn address_pairs(world: &World, asked: &Explain) -> Result<Vec<(IpAddr, IpAddr)>, Unexplained> {
-    let (sources, targets) = (addresses_by(world, &asked.source)?, addresses_by(world, &asked.destination)?);
+/// Returns the (client, server) address pairs to evaluate, preferring a network that both ends share. There are several
+/// pairs only if a name matches several interfaces in that network. The result is empty if the ends have no address
+/// family in common.
+pub(crate) fn address_pairs(world: &World, query: &Explain) -> Result<Vec<(IpAddr, IpAddr)>, Unexplained> {
+    let (sources, targets) =
+        (party_addresses(world, &query.source)?, party_addresses(world, &query.destination)?);
     let rules = egress::egress_rules(world).unwrap_or_default();
-    let name_over = |address: IpAddr| addresses::network_over(world, address).map(|network| &network.name);
-    let networks = |pair: &(IpAddr, IpAddr)| (name_over(pair.0), name_over(pair.1));
+    let network_name = |address: IpAddr| addresses::network_over(world, address).map(|network| &network.name);
+    let networks = |pair: &(IpAddr, IpAddr)| (network_name(pair.0), network_name(pair.1));
     for family in Family::ALL {
-        if asked.family.is_some_and(|only| only != family) {
+        if query.family.is_some_and(|only| only != family) {
             continue;
         }
-        let is_of = |address: &IpAddr| Family::of(*address) == family;
+        let is_of_family = |address: &IpAddr| Family::of(*address) == family;
         let mut pairs: Vec<(IpAddr, IpAddr)> = Vec::new();
-        for to in targets.iter().copied().filter(is_of) {
-            let of_node = match &asked.source {
+        for to in targets.iter().copied().filter(is_of_family) {
+            let node_source = match &query.source {
                 Party::Node(name) => addresses::pod_source(world, name, to),
                 Party::Pod(_) | Party::Address(_) => None,
             };
-            match of_node {
+            match node_source {
                 Some(from) => pairs.push((from, to)),
-                None => pairs.extend(sources.iter().copied().filter(is_of).map(|from| (from, to))),
+                None => pairs.extend(sources.iter().copied().filter(is_of_family).map(|from| (from, to))),
             }
         }
-        let is_joined = |pair: &&(IpAddr, IpAddr)| !rules.is_apart(pair.0, pair.1);
-        let is_taken = |pair: &&(IpAddr, IpAddr)| is_joined(pair) && leaves_by(world, pair.0, pair.1);
-        let first = pairs.iter().find(is_taken).or_else(|| pairs.iter().find(is_joined));
+        let is_connected = |pair: &&(IpAddr, IpAddr)| !rules.is_apart(pair.0, pair.1);
+        let is_routed = |pair: &&(IpAddr, IpAddr)| is_connected(pair) && leaves_by(world, pair.0, pair.1);
+        let first = pairs.iter().find(is_routed).or_else(|| pairs.iter().find(is_connected));
         if let Some(first) = first.or(pairs.first()).map(networks) {
             pairs.retain(|pair| networks(pair) == first);
             pairs.truncate(MAX_PAIRS);
@@ -47,7 +50,8 @@ pub(crate) fn address_pairs(world: &World, asked: &Explain) -> Result<Vec<(IpAdd
     Ok(Vec::new())
 }
 
-/// Whether a pod sends by the interface with this address, as far as its routes are known here.
+/// Returns true if the pod interface with the address `from` has a route to `to`. Also returns true if `from` is not a
+/// local pod, because its routes are then unknown.
 fn leaves_by(world: &World, from: IpAddr, to: IpAddr) -> bool {
     world
         .workloads
@@ -55,7 +59,7 @@ fn leaves_by(world: &World, from: IpAddr, to: IpAddr) -> bool {
         .is_none_or(|endpoint| endpoint.routes.iter().any(|route| route.contains(to)))
 }
 
-fn addresses_by(world: &World, party: &Party) -> Result<Vec<IpAddr>, Unexplained> {
+fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, Unexplained> {
     match party {
         Party::Address(address) => Ok(vec![*address]),
         Party::Node(name) => {
@@ -77,7 +81,7 @@ fn addresses_by(world: &World, party: &Party) -> Result<Vec<IpAddr>, Unexplained
     }
 }
 
-/// The addresses of a pod, and of containers that have its name as another one.
+/// Returns the addresses of a pod, and of containers that have the pod's name as an alias.
 fn addresses_of_pod(world: &World, pod: &PodName) -> Vec<IpAddr> {
     let own = world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving);
     let own = own.map(|attached| &attached.endpoint);
@@ -93,27 +97,28 @@ fn addresses_of_pod(world: &World, pod: &PodName) -> Vec<IpAddr> {
     all
 }
 
-/// The port of this node that a connection calls if it leads to a pod, with the pod's address.
-pub(crate) fn published_port(world: &World, to: IpAddr, asked: &Explain) -> Option<(HostPort, IpAddr)> {
+/// If the destination is a host port of this node, returns that port mapping and the address of the pod behind it.
+pub(crate) fn published_port(world: &World, to: IpAddr, query: &Explain) -> Option<(HostPort, IpAddr)> {
     if addresses::node_at(world, to) != Some(world.local.id()) {
         return None;
     }
     let family = Family::of(to);
-    let is_called = |port: &&HostPort| {
-        (port.protocol.number(), port.port.get()) == (asked.protocol.0, asked.port)
+    let is_target = |port: &&HostPort| {
+        (port.protocol.number(), port.port.get()) == (query.protocol.0, query.port)
             && port.is_of(family)
             && port.single_address().is_none_or(|address| address == to)
     };
     let mut own = world.workloads.interfaces();
     own.find_map(|endpoint| {
-        let port = endpoint.host_ports.iter().find(is_called)?;
+        let port = endpoint.host_ports.iter().find(is_target)?;
         let pod = endpoint.addresses.iter().find(|address| Family::of(**address) == family)?;
         Some((*port, *pod))
     })
 }
 
-/// Why nothing passes between the addresses of two networks. A node sends by an address that it has in the server's network.
-pub(crate) fn separation(world: &World, from: IpAddr, to: IpAddr) -> Option<String> {
+/// Returns a message if the addresses are in networks that are isolated from each other. A node is exempt as a client,
+/// because it uses its own address in the server's network.
+pub(crate) fn isolation_reason(world: &World, from: IpAddr, to: IpAddr) -> Option<String> {
     let is_apart =
         egress::egress_rules(world)?.is_apart(from, to) && addresses::node_at(world, from).is_none();
     let (from, to) = (&addresses::network_over(world, from)?.name, &addresses::network_over(world, to)?.name);
@@ -124,11 +129,12 @@ pub(crate) fn separation(world: &World, from: IpAddr, to: IpAddr) -> Option<Stri
     })
 }
 
-/// Says so if two pods of this node do not reach each other since their network's attachment was changed.
+/// Returns a warning if two local pods cannot reach each other because one is bridged and the other routed. This
+/// happens after their network's attachment mode was changed.
 pub(crate) fn mixed_attachments(world: &World, from: IpAddr, to: IpAddr) -> Option<Condition> {
     let (client, server) = (world.workloads.with_address(from)?, world.workloads.with_address(to)?);
     let is_mixed = client.network == server.network && client.attachment != server.attachment;
-    // Others are reached by the gateway.
+    // Addresses outside the client's blocks are reached through the gateway, so they are not affected.
     let is_in_segment = client.blocks.iter().any(|block| block.contains(to));
     let condition = || Condition::MixedAttachments { network: client.network.clone() };
     (is_mixed && is_in_segment).then(condition)

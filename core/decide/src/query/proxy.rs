@@ -1,0 +1,282 @@
+//! Answers authorization checks from proxies (Envoy): identifies the client of a connection, and returns the rules for
+//! the requests on it.
+//!
+//! A proxy is either a *sidecar*, which runs inside the server's pod, or a *waypoint*, which is a separate pod that
+//! serves other pods in Istio's ambient mode.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tartan_dataplane::Connection;
+use tartan_model::{AttachmentKey, Endpoint, ObjectName, PodName};
+use tartan_objects::call::HttpRequest;
+use tartan_objects::istio::{GATEWAY_NAME, MANAGED, PROXY_LABEL, TRUST_DOMAIN, spiffe_account};
+use tartan_objects::label::Labels;
+use tartan_policy::explain::{Flow, Step};
+use tartan_policy::request::Certificate;
+use tartan_policy::request_rules::RequestRules;
+
+use crate::policy::endpoints::EndpointId;
+use crate::{Phase, World, addresses};
+
+/// Proxies handle only TCP connections.
+const TCP: u8 = 6;
+
+/// The value of [`PROXY_LABEL`] on a pod whose proxy was injected by Istio.
+const ISTIO: &str = "istio";
+
+/// The source addresses that Istio gives to kubelet's health probes in ambient mode, in place of the node's address
+/// (Istio, "Ambient and Kubernetes NetworkPolicy").
+const ISTIO_PROBE_SOURCES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(169, 254, 7, 127)),
+    IpAddr::V6(Ipv6Addr::new(0xfd16, 0x9254, 0x7127, 0x1337, 0xffff, 0xffff, 0xffff, 0xffff)),
+];
+
+/// The connection for which a proxy requests authorization.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ProxyQuestion {
+    /// The interface of the pod in which the proxy runs.
+    pub proxy: AttachmentKey,
+    pub client: IpAddr,
+    /// True if `client` is known to be the connection's original source address, before any NAT.
+    pub is_origin: bool,
+    pub client_port: u16,
+    /// The address and port that the client connected to.
+    pub server: SocketAddr,
+    /// The identity in the client's certificate. Empty if the client has no certificate.
+    pub principal: String,
+    /// The identity in the proxy's own certificate.
+    pub own_principal: String,
+    /// The URI from the client's certificate, as forwarded by a waypoint.
+    pub forwarded: String,
+}
+
+/// The answer to a [`ProxyQuestion`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProxyAnswer {
+    /// Evaluate each request on the connection with these rules.
+    Calls {
+        calls: RequestRules,
+        /// True if the proxy is Istio's, which itself enforces the conditions that only it can see.
+        by_istio: bool,
+        lasts: Lasts,
+    },
+    /// The client address belongs to this node, which may always reach its own pods. Masqueraded clients have that
+    /// address too, so the caller must ask again with the connection's original source address.
+    OwnNode,
+    /// The client's certificate names a different service account than the one that the client's pod runs as.
+    OtherAccount {
+        /// The service account in the certificate.
+        account: String,
+    },
+    /// The agent is not ready yet, or the proxy is not allowed to ask about this server.
+    Unknown,
+}
+
+/// How long an answer may be cached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lasts {
+    /// Valid for this connection only.
+    Once,
+    /// Valid until the client, the server or any rule changes.
+    WhileEndsStay,
+    /// Valid until anything changes.
+    WhileNothingChanges,
+}
+
+/// A group of similar requests that the agent told a proxy to deny.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedCall {
+    pub client: IpAddr,
+    /// The address and port that the client connected to.
+    pub server: SocketAddr,
+    /// The HTTP request, without the query string in its path. `None` for a plain TCP connection.
+    pub http: Option<HttpRequest>,
+    /// The service account in the client's certificate, if a mismatch of that account caused the denial.
+    pub account: Option<String>,
+    /// The rule or tier default that denied the requests. `None` if no policy caused the denial.
+    pub by: Option<Step>,
+    pub count: u64,
+    /// The time of the first request, on the caller's clock.
+    pub first: Duration,
+    /// The time of the latest request.
+    pub last: Duration,
+}
+
+impl ProxyAnswer {
+    /// Returns how long the answer may be cached.
+    pub fn lasts(&self) -> Lasts {
+        match self {
+            ProxyAnswer::Calls { lasts, .. } => *lasts,
+            ProxyAnswer::OtherAccount { .. } => Lasts::WhileEndsStay,
+            ProxyAnswer::OwnNode => Lasts::WhileNothingChanges,
+            ProxyAnswer::Unknown => Lasts::Once,
+        }
+    }
+}
+
+/// Answers the proxy of a local pod. A sidecar may ask only about its own pod, and a waypoint only about the pods that
+/// use it.
+pub fn answer_proxy(world: &World, question: &ProxyQuestion) -> ProxyAnswer {
+    let attached =
+        world.workloads.endpoint(&question.proxy).filter(|attached| attached.phase != Phase::Leaving);
+    let Some(attached) = attached.filter(|_| world.local.is_ready()) else { return ProxyAnswer::Unknown };
+    let (pod, labels) = (&attached.endpoint, world.workloads.labels_of(&attached.endpoint));
+    let server = question.server.ip();
+    if pod.addresses.contains(&server) || (server.is_loopback() && question.client.is_loopback()) {
+        return answer_sidecar(world, question, pod, &labels);
+    }
+    match waypoint_of(pod, &labels) {
+        Some(waypoint) => answer_waypoint(world, question, &waypoint),
+        None => ProxyAnswer::Unknown,
+    }
+}
+
+fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint, labels: &Labels) -> ProxyAnswer {
+    let client = question.client;
+    let is_own_node = addresses::is_own_address(world, client);
+    if !question.is_origin && (is_own_node || ISTIO_PROBE_SOURCES.contains(&client)) {
+        return ProxyAnswer::OwnNode;
+    }
+    let by_istio = is_injected_by_istio(labels);
+    if is_own_node || client.is_loopback() || pod.addresses.contains(&client) {
+        let lifetime = Lasts::WhileNothingChanges;
+        return ProxyAnswer::Calls { calls: RequestRules::default(), by_istio, lasts: lifetime };
+    }
+    answer_with_rules(
+        world,
+        question,
+        &[question.server],
+        &question.principal,
+        by_istio,
+        Lasts::WhileEndsStay,
+    )
+}
+
+/// Answers a waypoint. The client identity that the waypoint forwards is trusted, because the waypoint has seen the
+/// certificate.
+fn answer_waypoint(world: &World, question: &ProxyQuestion, waypoint: &ObjectName) -> ProxyAnswer {
+    let is_pod = !addresses::pods_at(world, question.server.ip()).is_empty();
+    let (servers, lifetime) = if is_pod {
+        (vec![question.server], Lasts::WhileEndsStay)
+    } else {
+        let backends = world.policy.rulebook().service_backends(question.server);
+        (backends.unwrap_or_default(), Lasts::WhileNothingChanges)
+    };
+    let uses_waypoint = |server: &SocketAddr| {
+        let pods = addresses::pods_at(world, server.ip());
+        let uses_waypoint =
+            |pod: &EndpointId| world.policy.rulebook().waypoint(pod).as_ref() == Some(waypoint);
+        // Without a service mesh, policies ignore waypoints, so an answer cannot allow any additional traffic.
+        !pods.is_empty() && (pods.iter().all(uses_waypoint) || !world.networks.has_service_mesh())
+    };
+    if servers.is_empty() || !servers.iter().all(uses_waypoint) {
+        return ProxyAnswer::Unknown;
+    }
+    answer_with_rules(world, question, &servers, &question.forwarded, true, lifetime)
+}
+
+/// Returns the combined request rules of these servers. A request is allowed only if every server allows it.
+fn answer_with_rules(
+    world: &World,
+    question: &ProxyQuestion,
+    servers: &[SocketAddr],
+    uri: &str,
+    by_istio: bool,
+    lifetime: Lasts,
+) -> ProxyAnswer {
+    let certificate = match verify_certificate(world, question, uri) {
+        Ok(certificate) => certificate,
+        Err(account) => return ProxyAnswer::OtherAccount { account: account.to_string() },
+    };
+    let (client, client_port) = (question.client, question.client_port);
+    let mut rules = RequestRules::default();
+    for server in servers {
+        let flow = Flow { client, server: server.ip(), protocol: TCP, port: server.port(), client_port };
+        rules.extend(world.policy.rulebook().request_rules(&flow, &certificate));
+    }
+    let lifetime = if rules.depends_on_client_port() { Lasts::Once } else { lifetime };
+    ProxyAnswer::Calls { calls: rules, by_istio, lasts: lifetime }
+}
+
+/// Returns the service account in a client's certificate. A certificate from outside this mesh counts as no
+/// certificate.
+///
+/// # Errors
+/// Returns the certificate's service account as the error if the pod at the client's address runs as a different
+/// account.
+fn verify_certificate(world: &World, question: &ProxyQuestion, uri: &str) -> Result<Certificate, ObjectName> {
+    let own = question.own_principal.strip_prefix("spiffe://").and_then(|own| own.split('/').next());
+    let Some(named) = spiffe_account(uri, own.unwrap_or(TRUST_DOMAIN)) else {
+        return Ok(Certificate::None);
+    };
+    let runs_as_other = |pod: &EndpointId| {
+        let pod = world.policy.engine().endpoint(pod);
+        let account = pod.and_then(|pod| Some((pod.namespace.as_ref()?, pod.account.as_ref()?)));
+        account.is_some_and(|(namespace, account)| {
+            named.namespace.as_ref() != Some(namespace) || named.name != *account
+        })
+    };
+    let is_other = addresses::pods_at(world, question.client).iter().any(runs_as_other);
+    if is_other { Err(named) } else { Ok(Certificate::Of(named)) }
+}
+
+/// Returns true if there is a service mesh and an ingress rule matches on requests or certificates.
+pub fn asks_about_calls(world: &World) -> bool {
+    let policies = world.policy.rulebook().enforced_policies();
+    let mut rules = policies.filter_map(|policy| policy.ingress.as_deref()).flatten();
+    world.networks.has_service_mesh() && rules.any(|rule| rule.needs_proxy())
+}
+
+/// Returns the pods among `pods` that have a connection whose verdict depends on the individual request, each with that
+/// connection's server port.
+pub fn reached_by_calls(
+    world: &World,
+    pods: &[AttachmentKey],
+    connections: &[Connection],
+) -> Vec<(PodName, u16)> {
+    let depends_on_request = |connection: &&Connection| {
+        let Connection { protocol, client, server } = **connection;
+        let (port, client_port) = (server.port(), client.port());
+        let flow = Flow { client: client.ip(), server: server.ip(), protocol, port, client_port };
+        let rules = || world.policy.rulebook().request_rules(&flow, &Certificate::Unknown);
+        protocol == TCP && !addresses::is_own_address(world, flow.client) && !rules().describe().is_empty()
+    };
+    let reached = |key: &AttachmentKey| {
+        let pod = &world.workloads.endpoint(key)?.endpoint;
+        let mut to_pod =
+            connections.iter().filter(|connection| pod.addresses.contains(&connection.server.ip()));
+        Some((pod.pod.clone(), to_pod.find(depends_on_request)?.server.port()))
+    };
+    pods.iter().filter_map(reached).collect()
+}
+
+/// Returns true if the server's requests go through an Istio proxy, either a sidecar or a waypoint.
+pub(crate) fn has_istio_proxy(world: &World, server: IpAddr) -> bool {
+    addresses::pods_at(world, server).iter().any(|pod| {
+        let has_sidecar =
+            world.policy.engine().endpoint(pod).is_some_and(|pod| is_injected_by_istio(&pod.labels));
+        has_sidecar || world.policy.rulebook().waypoint(pod).is_some()
+    })
+}
+
+/// Returns the local pods whose proxies the agent must answer.
+pub fn proxied(world: &World) -> impl Iterator<Item = &Endpoint> {
+    let pods = world.policy.proxies().pods().filter_map(|key| world.workloads.endpoint(key));
+    let pods = pods.filter(|attached| attached.phase != Phase::Leaving).map(|attached| &attached.endpoint);
+    // Skip containers whose network namespace Docker has not created yet.
+    pods.filter(|pod| !pod.is_outside())
+}
+
+/// Returns true if the labels show that Istio injected the pod's proxy.
+fn is_injected_by_istio(labels: &Labels) -> bool {
+    labels.get(PROXY_LABEL).is_some_and(|proxy| proxy.as_str() == ISTIO)
+}
+
+/// Returns the name of the waypoint that this pod is an instance of, or `None` if the pod is not a waypoint.
+fn waypoint_of(pod: &Endpoint, labels: &Labels) -> Option<ObjectName> {
+    let (key, controller) = MANAGED;
+    labels.get(key).filter(|found| found.as_str() == controller)?;
+    let name = labels.get(GATEWAY_NAME)?.as_str().parse().ok()?;
+    Some(ObjectName { namespace: Some(pod.pod.namespace.clone()), name })
+}

@@ -1,4 +1,5 @@
-//! What a pod's interfaces are given, which of them a GC takes, and what a CHECK finds.
+//! Tests for attaching pod interfaces: addresses, routes, host ports and journal records, and the CNI GC and CHECK
+//! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +21,7 @@ use tartan_objects::core_v1::{NamedPort, PodObject};
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, parse};
 
-/// A node with two networks, a block of each family in both.
+/// Returns a node with two networks. The node owns an IPv4 and an IPv6 block in each.
 fn world() -> World {
     let id = NodeId::from_bytes([1; 16]);
     let mut world = World::new(id, "n1".parse().unwrap());
@@ -34,7 +35,7 @@ fn world() -> World {
         is_strict: false,
         preferred: None,
     };
-    let mut facts = vec![Update::Uplink(Ok(uplink)), Update::InSync];
+    let mut updates = vec![Update::Uplink(Ok(uplink)), Update::InSync];
     for (at, name) in ["blue", "red"].into_iter().enumerate() {
         let text = format!(
             "{{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {{name: {name}}}, spec: {{attachment: routed, \
@@ -43,12 +44,12 @@ fn world() -> World {
         );
         let Object::ClusterNetwork(object) = parse("test", &text).unwrap().remove(0) else { panic!() };
         let network = object.resolve().unwrap();
-        facts.push(Update::Network(network.name.clone(), Some(network)));
+        updates.push(Update::Network(network.name.clone(), Some(network)));
         for block in [format!("10.{at}.0.0/24"), format!("fd00:{at}::/64")] {
-            facts.push(Update::Block(name.parse().unwrap(), block.parse().unwrap(), Some(id)));
+            updates.push(Update::Block(name.parse().unwrap(), block.parse().unwrap(), Some(id)));
         }
     }
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world
 }
 
@@ -83,35 +84,35 @@ fn choice(world: &World, key: &AttachmentKey) -> EndpointChoice {
     }
 }
 
-/// Attaches, and says what the runtime is told of the routes.
+/// Attaches an interface and returns the route destinations that are reported to the container runtime.
 fn routes(world: &mut World, attach: Attach) -> Vec<String> {
     let key = attach.key.clone();
     world.apply(Update::Attach(attach)).unwrap();
     let choice = choice(world, &key);
-    let told: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
+    let reported: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
     let kernel = inside(&choice);
-    // The route to the gateway itself is nothing that a runtime has to know.
-    let is_told = |row: &&Row| matches!(row, Row::Route(Route { kind: RouteKind::Via { .. }, .. }));
-    let kernel = kernel.iter().filter(is_told).count();
-    assert_eq!(told.len(), kernel, "what is told is what there is");
-    told
+    // The route to the gateway itself is not reported to the runtime.
+    let is_reported = |row: &&Row| matches!(row, Row::Route(Route { kind: RouteKind::Via { .. }, .. }));
+    let kernel = kernel.iter().filter(is_reported).count();
+    assert_eq!(reported.len(), kernel, "the reported routes must match the pod's routes");
+    reported
 }
 
 #[test]
-fn the_default_route_belongs_to_the_first_interface() {
+fn first_interface_gets_default_route() {
     let mut world = world();
     let first = attach(&key("c", "eth0"), "blue", &[]);
     assert_eq!(routes(&mut world, first), ["0.0.0.0/0", "::/0"]);
     let other = attach(&key("c", "net1"), "red", &Family::ALL);
     assert_eq!(routes(&mut world, other), ["10.1.0.0/16", "fd00:1::/56"]);
     let again = attach(&key("c", "net2"), "blue", &Family::ALL);
-    assert_eq!(routes(&mut world, again), [""; 0], "the first interface leads there");
-    // Each family for itself, and what another plugin made counts.
+    assert_eq!(routes(&mut world, again), [""; 0], "the first interface already reaches this network");
+    // Each address family is handled separately, and a default route from another CNI plugin also counts.
     let half = attach(&key("d", "eth1"), "blue", &[Family::Ipv4]);
     assert_eq!(routes(&mut world, half), ["10.0.0.0/16", "::/0"]);
 }
 
-fn ask(world: &mut World, container: &str, ips: &[&str]) -> Result<Vec<IpAddr>, Refused> {
+fn attach_with_ips(world: &mut World, container: &str, ips: &[&str]) -> Result<Vec<IpAddr>, Refused> {
     let key = key(container, "eth0");
     let ips = ips.iter().map(|ip| ip.parse().unwrap()).collect();
     world.apply(Update::Attach(Attach { ips, ..attach(&key, "blue", &[]) }))?;
@@ -119,12 +120,12 @@ fn ask(world: &mut World, container: &str, ips: &[&str]) -> Result<Vec<IpAddr>, 
 }
 
 #[test]
-fn an_address_that_is_asked_for_is_given_if_it_is_free_and_held() {
+fn requested_address_is_assigned_if_free_and_in_local_block() {
     let mut world = world();
-    let given: Vec<IpAddr> = vec!["10.0.0.9".parse().unwrap(), "fd00:0::9".parse().unwrap()];
-    assert_eq!(ask(&mut world, "a", &["fd00:0::9", "10.0.0.9"]).unwrap(), given);
+    let assigned: Vec<IpAddr> = vec!["10.0.0.9".parse().unwrap(), "fd00:0::9".parse().unwrap()];
+    assert_eq!(attach_with_ips(&mut world, "a", &["fd00:0::9", "10.0.0.9"]).unwrap(), assigned);
     let refused = |world: &mut World, ips: &[&str]| {
-        let refused = ask(world, "b", ips).unwrap_err();
+        let refused = attach_with_ips(world, "b", ips).unwrap_err();
         assert!(!refused.is_temporary());
         refused.to_string()
     };
@@ -135,15 +136,15 @@ fn an_address_that_is_asked_for_is_given_if_it_is_free_and_held() {
     assert!(refused(&mut world, &["10.0.0.1"]).contains("10.0.0.1 is reserved in 10.0.0.0/24"));
     assert!(refused(&mut world, &["10.0.7.9"]).contains("it holds 10.0.0.0/24: request an address of these"));
     assert!(refused(&mut world, &["10.0.0.8", "10.0.0.9"]).contains("10.0.0.8 and 10.0.0.9 are requested"));
-    // What was refused has taken nothing along, and a released address can be asked for again.
+    // The refused requests did not allocate anything, and a released address can be requested again.
     world.apply(Update::Detach(key("a", "eth0"))).unwrap();
     world.apply(Update::Shut(key("a", "eth0"))).unwrap();
-    assert_eq!(ask(&mut world, "b", &["10.0.0.9", "fd00:0::9"]).unwrap(), given);
-    assert_eq!(ask(&mut world, "c", &["10.0.0.8"]).unwrap()[0].to_string(), "10.0.0.8");
+    assert_eq!(attach_with_ips(&mut world, "b", &["10.0.0.9", "fd00:0::9"]).unwrap(), assigned);
+    assert_eq!(attach_with_ips(&mut world, "c", &["10.0.0.8"]).unwrap()[0].to_string(), "10.0.0.8");
 }
 
 #[test]
-fn a_gc_is_for_the_interfaces_of_its_own_network_only() {
+fn gc_selects_only_interfaces_of_its_cni_network() {
     let mut world = world();
     for (container, list) in [("a", Some("one")), ("b", Some("one")), ("c", Some("two")), ("d", None)] {
         let list = list.map(|list| list.parse().unwrap());
@@ -156,7 +157,7 @@ fn a_gc_is_for_the_interfaces_of_its_own_network_only() {
 }
 
 #[test]
-fn an_interface_is_recorded_as_unfinished_until_the_runtime_is_told() {
+fn interface_is_recorded_as_adding_until_add_completes() {
     let mut world = world();
     let key = key("a", "eth0");
     let Effects { records, .. } = world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
@@ -167,11 +168,11 @@ fn an_interface_is_recorded_as_unfinished_until_the_runtime_is_told() {
 }
 
 #[test]
-fn releases_are_recorded_only_as_long_as_they_are_remembered() {
+fn journal_keeps_a_limited_number_of_released_addresses() {
     let mut world = world();
     let key = key("a", "eth0");
     let mut kept: BTreeSet<IpAddr> = BTreeSet::new();
-    let mut most = 0;
+    let mut max_recorded = 0;
     for _ in 0..MAX_RELEASED + 100 {
         world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
         for record in world.apply(Update::Shut(key.clone())).unwrap().records {
@@ -181,12 +182,12 @@ fn releases_are_recorded_only_as_long_as_they_are_remembered() {
                 _ => continue,
             };
         }
-        most = most.max(kept.iter().filter(|address| address.is_ipv6()).count());
+        max_recorded = max_recorded.max(kept.iter().filter(|address| address.is_ipv6()).count());
     }
-    assert_eq!(most, MAX_RELEASED);
+    assert_eq!(max_recorded, MAX_RELEASED);
 }
 
-/// What CHECK says when the kernel lacks this row, or has another in its place.
+/// Returns the differences that CNI CHECK reports after `change` has modified the rows of the host and of the pod.
 fn check(change: impl Fn(&mut Rows, &mut Rows), listed: &Listed) -> Vec<String> {
     let mut world = world();
     let key = key("c", "eth0");
@@ -203,31 +204,31 @@ fn listed() -> Listed {
     Listed { routes: vec![route("0.0.0.0/0"), route("::/0")], ..Listed::default() }
 }
 
-fn without(rows: &mut Rows, key: impl Fn(&Key) -> bool) {
+fn remove_rows(rows: &mut Rows, key: impl Fn(&Key) -> bool) {
     let keys: Vec<Key> = rows.keys().filter(|found| key(found)).cloned().collect();
     assert!(!keys.is_empty());
     keys.iter().for_each(|key| drop(rows.remove(key)));
 }
 
 #[test]
-fn a_check_names_what_differs() {
+fn check_reports_each_difference() {
     assert_eq!(check(|_, _| (), &listed()), [""; 0]);
     let v4 = |key: &Key| matches!(key, Key::Address(_, address) if address.family() == Family::Ipv4);
-    assert_eq!(check(|_, pod| without(pod, v4), &listed()), ["address 10.0.0.2/32 on eth0 is missing"]);
+    assert_eq!(check(|_, pod| remove_rows(pod, v4), &listed()), ["address 10.0.0.2/32 on eth0 is missing"]);
     let default = |key: &Key| matches!(key, Key::Route(dst, _) if dst.to_string() == "::/0");
     assert_eq!(
-        check(|_, pod| without(pod, default), &listed()),
+        check(|_, pod| remove_rows(pod, default), &listed()),
         ["route ::/0 via fe80::1 on eth0 is missing"]
     );
     let entry = |key: &Key| matches!(key, Key::Neighbor(_, address) if address.to_string() == "169.254.1.1");
-    let found = check(|_, pod| without(pod, entry), &listed());
+    let found = check(|_, pod| remove_rows(pod, entry), &listed());
     assert_eq!(found, ["neighbor 169.254.1.1 at 02:02:03:04:05:07 on eth0 is missing"]);
     let pod_route = |key: &Key| matches!(key, Key::Route(dst, _) if dst.to_string() == "10.0.0.2/32");
-    let found = check(|host, _| without(host, pod_route), &listed());
+    let found = check(|host, _| remove_rows(host, pod_route), &listed());
     assert_eq!(found, ["route 10.0.0.2/32 on tt0123456789ab is missing"]);
     let link = |key: &Key| matches!(key, Key::Link(_));
-    let found = check(|host, pod| (without(host, link), without(pod, link)).0, &listed());
-    // What stands on it is not told one by one.
+    let found = check(|host, pod| (remove_rows(host, link), remove_rows(pod, link)).0, &listed());
+    // The addresses and routes of a missing link are not reported separately.
     assert_eq!(found, ["the node's interface tt0123456789ab is missing", "interface eth0 is missing"]);
     let mtu = |rows: &mut Rows, mtu: u32| {
         let mut link = rows.link(&"eth0".parse().unwrap()).unwrap().clone();
@@ -239,15 +240,15 @@ fn a_check_names_what_differs() {
 }
 
 #[test]
-fn a_check_allows_for_what_a_later_plugin_changed_and_told() {
+fn check_accepts_changes_listed_by_later_plugin() {
     let mtu = |rows: &mut Rows| {
         let mut link = rows.link(&"eth0".parse().unwrap()).unwrap().clone();
         link.mtu = 1300.try_into().unwrap();
         rows.insert(Row::Link(link));
-        without(rows, |key| matches!(key, Key::Route(..)));
+        remove_rows(rows, |key| matches!(key, Key::Route(..)));
     };
-    let told = Listed { mtu: Some(1300.try_into().unwrap()), ..Listed::default() };
-    assert_eq!(check(|_, pod| mtu(pod), &told), [""; 0]);
+    let with_mtu = Listed { mtu: Some(1300.try_into().unwrap()), ..Listed::default() };
+    assert_eq!(check(|_, pod| mtu(pod), &with_mtu), [""; 0]);
     let more = Listed {
         addresses: vec!["10.0.0.2/32".parse().unwrap(), "192.0.2.5/24".parse().unwrap()],
         mac: Some("02:00:00:00:00:99".parse().unwrap()),
@@ -263,14 +264,14 @@ fn a_check_allows_for_what_a_later_plugin_changed_and_told() {
     );
 }
 
-/// The labels by which the other nodes know a pod.
-fn published(world: &World, key: &AttachmentKey) -> Option<String> {
+/// Returns the value of the first label that this node publishes for a pod.
+fn published_label(world: &World, key: &AttachmentKey) -> Option<String> {
     let record = world.decide(&Scope::Endpoint(key.clone())).record?;
     record.labels.values().next().map(|label| label.as_str().to_owned())
 }
 
 #[test]
-fn a_pod_has_the_labels_of_the_object_with_its_uid() {
+fn pod_labels_come_from_object_with_same_uid() {
     let mut world = world();
     let mut blue = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     blue.policy = true;
@@ -287,19 +288,19 @@ fn a_pod_has_the_labels_of_the_object_with_its_uid() {
     assert!(refused == Refused::PodNotReported && refused.is_temporary());
     world.apply(object("u1")).unwrap();
     world.apply(Update::Attach(of(&first, "u1"))).unwrap();
-    assert_eq!(published(&world, &first).as_deref(), Some("u1"));
-    // A pod of that name is created again while the first one is on its way out.
+    assert_eq!(published_label(&world, &first).as_deref(), Some("u1"));
+    // A new pod with the same name is created while the first pod is still terminating.
     assert_eq!(world.apply(Update::Attach(of(&next, "u2"))), Err(Refused::PodNotReported));
     assert!(world.apply(object("u2")).unwrap().dirty.contains(&Scope::Endpoint(first.clone())));
     world.apply(Update::Attach(of(&next, "u2"))).unwrap();
     world.apply(Update::Pod("default/web".parse().unwrap(), None)).unwrap();
-    assert_eq!(published(&world, &first).as_deref(), Some("u1"));
-    assert_eq!(published(&world, &next).as_deref(), Some("u2"));
+    assert_eq!(published_label(&world, &first).as_deref(), Some("u1"));
+    assert_eq!(published_label(&world, &next).as_deref(), Some("u2"));
 }
 
-/// Services lead to the address of a pod as long as it runs, also if its interface is gone.
+/// Services keep sending traffic to a running pod's address, even if the pod's interface is gone.
 #[test]
-fn an_address_of_a_running_pod_is_given_last() {
+fn address_of_running_pod_is_reused_last() {
     let mut world = world();
     let running = |pod: &str, addresses: &[&str]| {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
@@ -310,18 +311,19 @@ fn an_address_of_a_running_pod_is_given_last() {
     let lost =
         |world: &World| query::pods_without_interface(world).map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(lost(&world), ["default/old"]);
-    let given = ask(&mut world, "a", &[]).unwrap();
-    assert_eq!(given.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.3", "fd00::3"]);
+    let assigned = attach_with_ips(&mut world, "a", &[]).unwrap();
+    assert_eq!(assigned.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.3", "fd00::3"]);
     world.apply(running("default/web", &["10.0.0.3", "fd00::3"])).unwrap();
-    assert_eq!(lost(&world), ["default/old"], "the other one has its interface");
-    let others: Vec<IpAddr> = (0..252).map(|n| ask(&mut world, &format!("b{n}"), &[]).unwrap()[0]).collect();
-    assert_eq!(others.last(), Some(&"10.0.0.2".parse().unwrap()), "none is left but this one");
+    assert_eq!(lost(&world), ["default/old"], "default/web has an interface");
+    let others: Vec<IpAddr> =
+        (0..252).map(|n| attach_with_ips(&mut world, &format!("b{n}"), &[]).unwrap()[0]).collect();
+    assert_eq!(others.last(), Some(&"10.0.0.2".parse().unwrap()), "this is the last free address");
     world.apply(running("default/old", &[])).unwrap();
     assert_eq!(lost(&world), [""; 0]);
 }
 
 #[test]
-fn a_port_of_the_node_leads_to_one_pod() {
+fn host_port_maps_to_only_one_pod() {
     let mut world = world();
     let port = |port: u16, address: Option<&str>| HostPort {
         protocol: Protocol::Tcp,
@@ -337,7 +339,7 @@ fn a_port_of_the_node_leads_to_one_pod() {
     assert!(add("b", port(80, Some("192.0.2.1"))).is_ok() && add("c", port(81, None)).is_ok());
     let refused = add("d", port(80, None)).unwrap_err();
     assert!(matches!(refused, Refused::HostPortTaken { .. }) && refused.is_temporary(), "{refused}");
-    // Packets may still be on their way to a pod that is shut.
+    // The port stays in use until the interface is shut down, because packets may still be in flight to the pod.
     world.apply(Update::Detach(key("a", "eth0"))).unwrap();
     let again = |world: &mut World| {
         let host_ports = vec![port(80, Some("127.0.0.1"))];
@@ -348,9 +350,9 @@ fn a_port_of_the_node_leads_to_one_pod() {
     assert!(again(&mut world));
 }
 
-/// What leaves by the node's end is what the pod receives.
+/// The pod's ingress limit is applied to the packets that the host side of the veth pair sends.
 #[test]
-fn each_end_of_an_interface_limits_what_it_sends() {
+fn bandwidth_is_limited_on_sending_side_of_veth() {
     let mut world = world();
     let limit = |megabits: u64| Some(RateLimit { rate: megabits * 1_000_000, burst: None });
     let bandwidth = Bandwidth { ingress: limit(8), egress: limit(16) };
@@ -368,31 +370,32 @@ fn each_end_of_an_interface_limits_what_it_sends() {
 }
 
 #[test]
-fn pods_that_a_changed_network_leaves_behind_are_told_of() {
+fn network_change_reports_pods_with_outdated_settings() {
     let mut world = world();
-    let told = |world: &World| {
+    let codes = |world: &World| {
         let conditions = world.decide(&Scope::Network("blue".parse().unwrap())).conditions;
-        let about_pods = ["AttachmentChanged", "MixedAttachments", "PodsOutsidePools"];
+        let pod_codes = ["AttachmentChanged", "MixedAttachments", "PodsOutsidePools"];
         let codes = conditions.iter().filter(|it| !it.is_unfinished()).map(Condition::code);
-        codes.filter(|code| about_pods.contains(code)).collect::<Vec<_>>()
+        codes.filter(|code| pod_codes.contains(code)).collect::<Vec<_>>()
     };
     world.apply(Update::Attach(attach(&key("a", "eth0"), "blue", &[]))).unwrap();
-    assert_eq!(told(&world), [""; 0]);
+    assert_eq!(codes(&world), [""; 0]);
     let routed = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     let bridged = Network { attachment: Attachment::Bridge, ..routed };
     world.apply(Update::Network(bridged.name.clone(), Some(bridged.clone()))).unwrap();
-    assert_eq!(told(&world), ["AttachmentChanged"]);
+    assert_eq!(codes(&world), ["AttachmentChanged"]);
     world.apply(Update::Attach(attach(&key("b", "eth0"), "blue", &[]))).unwrap();
-    assert_eq!(told(&world), ["MixedAttachments"]);
+    assert_eq!(codes(&world), ["MixedAttachments"]);
     world.apply(Update::Shut(key("a", "eth0"))).unwrap();
-    assert_eq!(told(&world), [""; 0]);
+    assert_eq!(codes(&world), [""; 0]);
     let without_ipv6 = Network { pools: bridged.pools[..1].to_vec(), ..bridged };
     world.apply(Update::Network(without_ipv6.name.clone(), Some(without_ipv6))).unwrap();
-    assert_eq!(told(&world), ["PodsOutsidePools"]);
+    assert_eq!(codes(&world), ["PodsOutsidePools"]);
 }
 
+/// A GSO packet must be small enough for the sleeve (the agent's userspace UDP tunnel) to send in one system call.
 #[test]
-fn super_packets_that_may_take_the_sleeve_fit_one_call_of_it() {
+fn gso_size_is_limited_if_network_may_use_sleeve() {
     let mut world = world();
     let key = key("a", "eth0");
     world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
@@ -405,7 +408,7 @@ fn super_packets_that_may_take_the_sleeve_fit_one_call_of_it() {
 }
 
 #[test]
-fn where_a_node_knows_its_own_pods_only_a_pod_waits_until_it_is_known_and_is_published_whole() {
+fn attach_waits_for_pod_object_and_publishes_its_ports_and_account() {
     let mut world = world();
     let mut network = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     network.policy = true;

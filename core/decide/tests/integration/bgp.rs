@@ -1,4 +1,4 @@
-//! Stories of BGP: with whom nodes speak, which routes pass, and what they announce.
+//! Tests for BGP configuration: which sessions a node has, which routes it filters, and which prefixes it announces.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,7 +9,7 @@ use tartan_decide::{BgpPeer, Choice, Scope, Update, World, query};
 use tartan_model::{Cidr, IfName, Node, NodeId, RouterLink, Uplink};
 use tartan_objects::object::parse;
 
-/// One of four nodes: two in rack r1, and two in r2.
+/// Returns one of four nodes. n1 and n2 are in rack r1, and n3 and n4 are in rack r2.
 fn node(number: u8) -> Node {
     Node {
         id: NodeId::from_bytes([number; 16]),
@@ -24,7 +24,7 @@ fn node(number: u8) -> Node {
     }
 }
 
-/// An object of Calico.
+/// Returns the YAML of a Calico object.
 fn object(kind: &str, name: &str, spec: &str) -> String {
     format!(
         "{{apiVersion: projectcalico.org/v3, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}"
@@ -35,7 +35,7 @@ fn update(text: &str) -> Update {
     Update::from_object(parse("test", text).unwrap().remove(0)).unwrap()
 }
 
-/// What one of the nodes knows, in a network of this preset. It has the block 10.244.0.0/26.
+/// Returns the World of node `number`, in a network with the given preset. The node owns the block 10.244.0.0/26.
 fn world_of(preset: &str, number: u8, objects: &[String]) -> World {
     let own = node(number);
     let mut world = World::new(own.id, own.name.clone());
@@ -54,11 +54,12 @@ fn world_of(preset: &str, number: u8, objects: &[String]) -> World {
          spec: {{preset: {preset}, pools: [{{cidr: 10.244.0.0/16}}]}}}}"
     );
     let block = Update::Block("default".parse().unwrap(), "10.244.0.0/26".parse().unwrap(), Some(own.id));
-    let mut facts = vec![Update::Uplink(Ok(uplink)), Update::OwnLabels(own.labels), update(&network), block];
-    facts.extend([1, 2, 3, 4].map(node).map(|node| Update::Node(node.id, Some(node))));
-    facts.push(Update::InSync);
-    facts.extend(objects.iter().map(|text| update(text)));
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+    let mut updates =
+        vec![Update::Uplink(Ok(uplink)), Update::OwnLabels(own.labels), update(&network), block];
+    updates.extend([1, 2, 3, 4].map(node).map(|node| Update::Node(node.id, Some(node))));
+    updates.push(Update::InSync);
+    updates.extend(objects.iter().map(|text| update(text)));
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world
 }
 
@@ -74,13 +75,13 @@ fn peer(world: &World, of: &str) -> BgpPeer {
     query::bgp_peers(world).remove(&address(of)).unwrap()
 }
 
-/// With whom a node speaks: `ADDRESS AS`.
+/// Returns a node's BGP peers, each formatted as `ADDRESS ASN`.
 fn peers(number: u8, objects: &[String]) -> Vec<String> {
     let peers = query::bgp_peers(&world(number, objects));
     peers.iter().map(|(address, peer)| format!("{address} {}", peer.config.asn)).collect()
 }
 
-fn notes(world: &World) -> Vec<String> {
+fn condition_messages(world: &World) -> Vec<String> {
     world.decide(&Scope::Node).conditions.iter().map(ToString::to_string).collect()
 }
 
@@ -89,7 +90,7 @@ fn no_mesh() -> String {
 }
 
 #[test]
-fn nodes_may_have_as_numbers_of_their_own() {
+fn as_number_can_be_set_per_node() {
     assert_eq!(peers(1, &[]), ["172.30.0.2 64512", "172.30.0.3 64512", "172.30.0.4 64512"]);
     let objects = [
         object("BGPConfiguration", "default", "asNumber: 64513, nodeMeshMaxRestartTime: 5m0s"),
@@ -106,7 +107,7 @@ fn nodes_may_have_as_numbers_of_their_own() {
 }
 
 #[test]
-fn a_peer_selector_sets_up_both_sides() {
+fn peer_selector_configures_both_sides() {
     let spec = "nodeSelector: rack == 'r1', peerSelector: rack == 'r2'";
     let automatic = [no_mesh(), object("BGPPeer", "racks", spec)];
     assert_eq!(peers(1, &automatic), ["172.30.0.3 64512", "172.30.0.4 64512"]);
@@ -117,7 +118,7 @@ fn a_peer_selector_sets_up_both_sides() {
 }
 
 #[test]
-fn a_peer_address_may_be_a_routers_or_a_nodes() {
+fn peer_ip_can_be_router_or_node() {
     let router = "peerIP: 192.0.2.1, asNumber: 65000, maxRestartTime: 60s, ttlSecurity: 1, nextHopMode: Keep, \
                   password: {secretKeyRef: {name: bgp, key: r1}}";
     let objects = [
@@ -126,7 +127,11 @@ fn a_peer_address_may_be_a_routers_or_a_nodes() {
         object("BGPPeer", "b", router),
         object("BGPPeer", "c", "nodeSelector: rack == 'r1', peerIP: 172.30.0.3, asNumber: 64512"),
     ];
-    assert_eq!(peers(1, &objects), ["172.30.0.3 64512", "192.0.2.1 65000"], "what is said of all nodes wins");
+    assert_eq!(
+        peers(1, &objects),
+        ["172.30.0.3 64512", "192.0.2.1 65000"],
+        "the global BGPPeer takes precedence"
+    );
     assert_eq!(peers(3, &objects), ["172.30.0.1 64512", "172.30.0.2 64512", "192.0.2.1 65000"]);
     assert_eq!(peers(4, &objects), ["192.0.2.1 65000"]);
     let world = world(1, &objects);
@@ -137,7 +142,7 @@ fn a_peer_address_may_be_a_routers_or_a_nodes() {
 }
 
 #[test]
-fn what_bgp_peers_cannot_say_of_a_router_stays_when_one_names_it_too() {
+fn bgp_peer_keeps_network_settings_that_it_cannot_express() {
     let network = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, spec: {preset: \
                    calico, bgp: {peers: [{address: 192.0.2.1, asNumber: 65000, bfd: true, localRole: rs-client}]}}}";
     let written = object("BGPPeer", "r1", "peerIP: 192.0.2.1, asNumber: 65000, maxRestartTime: 60s");
@@ -149,7 +154,7 @@ fn what_bgp_peers_cannot_say_of_a_router_stays_when_one_names_it_too() {
 }
 
 #[test]
-fn routers_can_avoid_a_node_where_others_announce_the_same() {
+fn routers_have_alternative_if_other_nodes_announce_same_services() {
     let services = object("BGPConfiguration", "default", "serviceClusterIPs: [{cidr: 10.96.0.0/12}]");
     let router = object("BGPPeer", "r1", "peerIP: 192.0.2.1, asNumber: 65000");
     let has_stand_in = |objects: &[&String]| {
@@ -161,7 +166,7 @@ fn routers_can_avoid_a_node_where_others_announce_the_same() {
 }
 
 #[test]
-fn a_route_reflector_takes_the_place_of_the_mesh() {
+fn route_reflector_replaces_mesh() {
     let objects = [
         object("Node", "n1", "bgp: {routeReflectorClusterID: 244.0.0.1}"),
         object("BGPPeer", "reflectors", "peerSelector: kubernetes.io/hostname == 'n1'"),
@@ -174,33 +179,33 @@ fn a_route_reflector_takes_the_place_of_the_mesh() {
         (peer(&reflector, "172.30.0.2").config, peer(&client, "172.30.0.1").config);
     assert_eq!((to_client.advertise, to_client.is_client), (Export::All, true));
     assert_eq!((to_reflector.advertise, to_reflector.is_client), (Export::Own, false));
-    // One announces its own blocks, the other those of all nodes.
+    // A client announces only its own blocks, but a reflector announces the blocks of all nodes.
     assert_eq!((to_client.max_prefixes, to_reflector.max_prefixes), (10_000, 1_000_000));
     let pods: Cidr = "10.244.0.0/16".parse().unwrap();
     let accepted = Rule { cidr: Some((CidrOperator::In, pods)), ..Rule::new(Action::Accept) };
     let rules = [accepted, Rule::new(Action::Reject)].map(|rule| Rule { learned_only: true, ..rule });
     assert_eq!(to_client.export, [Filter { rules: rules.into() }]);
-    // A block outlives its pool as long as pods live in it.
+    // A block outlives its pool while pods still have addresses in it, so it must still be exported.
     let old: Cidr = "10.99.0.0/26".parse().unwrap();
     reflector.apply(Update::Block("default".parse().unwrap(), old, Some(node(2).id))).unwrap();
     let rules = &peer(&reflector, "172.30.0.2").config.export[0].rules;
     assert_eq!(rules[1].cidr, Some((CidrOperator::In, old)));
 }
 
-/// Masqueraded, they would speak with the router as their node.
+/// A masqueraded pod could otherwise open a BGP session with the router, using its node's address.
 #[test]
-fn pods_reach_the_speaker_of_no_router() {
+fn pods_cannot_reach_bgp_port_of_any_router() {
     let routers = [
         object("BGPPeer", "r1", "node: n1, peerIP: 192.0.2.1, asNumber: 65000"),
         object("BGPPeer", "r2", "peerIP: 192.0.2.2, asNumber: 65000"),
     ];
     let Some(Choice::Node(node)) = world(3, &routers).decide(&Scope::Node).choice else { panic!() };
-    let is_kept = |router: &str| node.addresses.contains(&address(router));
-    assert!(is_kept("192.0.2.1") && is_kept("192.0.2.2"), "{:?}", node.addresses);
+    let is_protected = |router: &str| node.addresses.contains(&address(router));
+    assert!(is_protected("192.0.2.1") && is_protected("192.0.2.2"), "{:?}", node.addresses);
 }
 
 #[test]
-fn routers_may_be_on_another_link() {
+fn router_can_be_on_link_other_than_uplink() {
     let mut world = world(1, &[object("BGPPeer", "top", "peerIP: 172.29.0.9, asNumber: 65000")]);
     assert_eq!(query::routers_off_uplink(&world), [address("172.29.0.9")]);
     let addresses = vec!["172.29.0.1/16".parse().unwrap()];
@@ -210,11 +215,11 @@ fn routers_may_be_on_another_link() {
     let Some(Choice::Node(node)) = world.decide(&Scope::Node).choice else { panic!() };
     let forwarding: Vec<&str> = node.forward_from.iter().map(IfName::as_str).collect();
     assert_eq!(forwarding, ["eth0", "eth1"]);
-    assert!(node.addresses.contains(&address("172.29.0.1")), "pods must not reach the speaker there");
+    assert!(node.addresses.contains(&address("172.29.0.1")), "pods must not reach BGP at this address");
 }
 
 #[test]
-fn filters_are_asked_in_order_and_a_missing_one_lets_nothing_pass() {
+fn filters_apply_in_order_and_missing_filter_rejects_all_routes() {
     let mut objects = vec![
         object("BGPPeer", "r1", "peerIP: 192.0.2.1, asNumber: 65000, filters: [first, second]"),
         object("BGPFilter", "first", "importV6: [{action: Accept}]"),
@@ -223,15 +228,15 @@ fn filters_are_asked_in_order_and_a_missing_one_lets_nothing_pass() {
     let closed = Filter { rules: vec![Rule::new(Action::Reject)] };
     assert_eq!(peer(&before, "192.0.2.1").config.export, [Filter::default(), closed]);
     let reason = "BGPPeer r1: no route passes, as there is no BGPFilter second; apply it, or take its name out of the BGPPeer";
-    assert_eq!(notes(&before), [reason]);
+    assert_eq!(condition_messages(&before), [reason]);
     objects.push(object("BGPFilter", "second", ""));
     let after = world(1, &objects);
     assert_eq!(peer(&after, "192.0.2.1").config.export, [Filter::default(), Filter::default()]);
-    assert_eq!(notes(&after), [""; 0]);
+    assert_eq!(condition_messages(&after), [""; 0]);
 }
 
 #[test]
-fn ranges_of_services_are_announced_and_not_learned() {
+fn service_ranges_are_announced_but_not_imported() {
     let advertised =
         |tag: u8| format!("prefixAdvertisements: [{{cidr: 10.244.0.0/16, communities: [\"0:{tag}\"]}}]");
     let services = format!("serviceClusterIPs: [{{cidr: 10.96.0.0/12}}], {}", advertised(1));
@@ -242,7 +247,7 @@ fn ranges_of_services_are_announced_and_not_learned() {
         query::bgp_prefixes(&world(1, &objects)),
         BTreeMap::from([(pods, tag(1)), (services, vec![])])
     );
-    // Only nodes with an endpoint announce a Service that has traffic stay there.
+    // The address of a Service with a local traffic policy is announced only by nodes that have one of its endpoints.
     let mut local = world(1, &objects);
     let addresses: [IpAddr; 2] = ["10.96.0.7", "198.51.100.7"].map(|address| address.parse().unwrap());
     local.apply(Update::LocalServices(addresses.into())).unwrap();
@@ -262,27 +267,31 @@ fn ranges_of_services_are_announced_and_not_learned() {
     );
 }
 
-/// The code, count and message of each warning of a node, if all four have pods. `has_routes` is whether it has learned routes
-/// to the others.
+/// Returns the code, count and message of each BGP warning on a node, when all four nodes own a block. `has_routes` is
+/// true if the node has learned routes to the other nodes.
 fn warnings(number: u8, objects: &[String], has_routes: bool) -> Vec<(&'static str, usize, String)> {
     let mut world = world(number, objects);
     for owner in 1..=4 {
         let block = format!("10.244.{owner}.0/26").parse().unwrap();
         world.apply(Update::Block("default".parse().unwrap(), block, Some(node(owner).id))).unwrap();
     }
-    assert!(notes(&world).is_empty(), "such a node is healthy: {:?}", notes(&world));
+    assert!(
+        condition_messages(&world).is_empty(),
+        "warnings must not make the node unhealthy: {:?}",
+        condition_messages(&world)
+    );
     let warnings = query::bgp_warnings(&world, |_| has_routes);
     warnings.iter().map(|it| (it.code(), it.count(), it.to_string())).collect()
 }
 
-/// With how many nodes a session is missing.
+/// Returns the number of other nodes for which a BGP session is reported as missing.
 fn missing_sessions(number: u8, objects: &[String], has_routes: bool) -> usize {
     let warnings = warnings(number, objects, has_routes).into_iter();
     warnings.filter(|(code, ..)| *code == "BgpSessionNotConfigured").map(|(_, count, _)| count).sum()
 }
 
 #[test]
-fn nodes_without_a_session_are_named() {
+fn warns_about_nodes_without_session() {
     assert!(warnings(1, &[], false).is_empty());
     let apart = warnings(1, &[no_mesh()], false);
     let [(code, count, message)] = apart.as_slice() else { panic!("{apart:?}") };
@@ -299,14 +308,14 @@ fn nodes_without_a_session_are_named() {
 }
 
 #[test]
-fn routers_outside_may_pass_on_the_routes_of_nodes() {
+fn external_router_can_replace_sessions_between_nodes() {
     let by = |asn: u32| [no_mesh(), object("BGPPeer", "top", &format!("peerIP: 192.0.2.1, asNumber: {asn}"))];
     assert_eq!([false, true].map(|has_routes| missing_sessions(1, &by(65000), has_routes)), [3, 0]);
-    assert_eq!(missing_sessions(1, &by(64512), false), 0, "it may be a route reflector");
+    assert_eq!(missing_sessions(1, &by(64512), false), 0, "the router may be a route reflector");
 }
 
 #[test]
-fn bgp_peers_that_are_about_no_node_are_named() {
+fn warns_about_bgp_peers_that_select_no_node() {
     let objects = [
         object("BGPPeer", "a", "nodeSelector: rack == 'r9', peerIP: 192.0.2.1, asNumber: 65000"),
         object("BGPPeer", "b", "node: n77, peerIP: 192.0.2.1, asNumber: 65000"),
@@ -329,7 +338,7 @@ fn bgp_peers_that_are_about_no_node_are_named() {
 }
 
 #[test]
-fn a_filter_that_holds_for_one_address_of_a_router_is_named() {
+fn warns_if_filter_covers_only_one_address_of_router() {
     let router = [["192.0.2.1", "2001:db8::1"].map(address).to_vec()];
     let peer = |name: &str, ip: &str, more: &str| {
         object("BGPPeer", name, &format!("peerIP: \"{ip}\", asNumber: 65000, {more}"))
@@ -340,19 +349,19 @@ fn a_filter_that_holds_for_one_address_of_a_router_is_named() {
     };
     let filtered = "nodeSelector: rack == 'r1', filters: [pods]";
     let mut objects = vec![peer("v4", "192.0.2.1", filtered), peer("v6", "2001:db8::1", "filters: []")];
-    let told = warnings(1, &objects).concat();
+    let message = warnings(1, &objects).concat();
     let expected =
         "BgpFilterBypassed a BGPPeer filters the routes of 192.0.2.1, but 2001:db8::1 is the same router";
-    assert!(told.starts_with(expected), "{told}");
-    assert_eq!(warnings(3, &objects), [""; 0], "the BGPPeer is about other nodes");
+    assert!(message.starts_with(expected), "{message}");
+    assert_eq!(warnings(3, &objects), [""; 0], "the BGPPeer does not select this node");
     objects.push(peer("v6-too", "2001:db8::1", filtered));
     assert_eq!(warnings(1, &objects), [""; 0]);
 }
 
 #[test]
-fn objects_without_a_network_that_speaks_bgp_are_named() {
+fn reports_bgp_objects_if_no_network_uses_bgp() {
     let world = world_of("flannel", 1, &[no_mesh(), object("BGPPeer", "all", "peerSelector: all()")]);
     assert!(query::bgp_peers(&world).is_empty());
     let reason = "2 objects of Calico have no effect: no network here has `fabric: bgp`; apply one that has";
-    assert_eq!(notes(&world), [reason]);
+    assert_eq!(condition_messages(&world), [reason]);
 }

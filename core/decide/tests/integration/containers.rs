@@ -1,4 +1,5 @@
-//! Containers of Docker and podman: reserved addresses, labels that are told later, names, ports, and routes beside Docker's.
+//! Tests for Docker and podman containers: address reservations, labels that arrive after the container was added, DNS
+//! names, published ports and routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,12 +20,12 @@ use tartan_model::{
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::{Object, parse};
 
-use crate::facts::node;
+use crate::generators::node;
 
 const THIS: NodeId = NodeId::from_bytes([1; 16]);
 const OTHER: NodeId = NodeId::from_bytes([2; 16]);
 
-/// A node with the routed networks `default` and `other`, and a block of each family in both.
+/// Returns a node with the routed networks `default` and `other`. The node owns an IPv4 and an IPv6 block in each.
 fn world() -> World {
     let mut world = World::new(THIS, "n1".parse().unwrap());
     let uplink = Uplink {
@@ -37,7 +38,7 @@ fn world() -> World {
         is_strict: false,
         preferred: None,
     };
-    let mut facts = vec![Update::Uplink(Ok(uplink)), Update::MarksAddresses, Update::InSync];
+    let mut updates = vec![Update::Uplink(Ok(uplink)), Update::MarksAddresses, Update::InSync];
     for (at, name) in ["default", "other"].into_iter().enumerate() {
         let text = format!(
             "{{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {{name: {name}}}, spec: {{preset: canal, vxlan: \
@@ -46,12 +47,12 @@ fn world() -> World {
         );
         let Object::ClusterNetwork(object) = parse("test", &text).unwrap().remove(0) else { panic!() };
         let network = object.resolve().unwrap();
-        facts.push(Update::Network(network.name.clone(), Some(network)));
+        updates.push(Update::Network(network.name.clone(), Some(network)));
         for block in [format!("10.{at}.0.0/24"), format!("fd00:{at}::/64")] {
-            facts.push(Update::Block(name.parse().unwrap(), block.parse().unwrap(), Some(THIS)));
+            updates.push(Update::Block(name.parse().unwrap(), block.parse().unwrap(), Some(THIS)));
         }
     }
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world
 }
 
@@ -59,7 +60,7 @@ fn key(container: &str, interface: &str) -> AttachmentKey {
     AttachmentKey { container: container.parse().unwrap(), interface: interface.parse().unwrap() }
 }
 
-/// A container as its runtime asks for it.
+/// Returns the request that a runtime makes to attach a container.
 fn attach(key: &AttachmentKey, runtime: Runtime, ips: &[&str]) -> Attach {
     Attach {
         key: key.clone(),
@@ -98,7 +99,7 @@ fn reserve(world: &mut World, pool: &str, address: Option<&str>) -> Result<Strin
 }
 
 #[test]
-fn a_reserved_address_is_for_who_asks_for_it_until_it_has_rested() {
+fn reserved_address_is_held_until_used_or_expired() {
     let mut world = world();
     let (network, block) = ("default".parse().unwrap(), "10.0.0.0/24".parse().unwrap());
     assert_eq!(reserve(&mut world, "10.0.0.0/16", None).unwrap(), "10.0.0.2/32");
@@ -107,20 +108,24 @@ fn a_reserved_address_is_for_who_asks_for_it_until_it_has_rested() {
     let web = key("web", "td0");
     world.apply(Update::Attach(attach(&web, Runtime::Docker, &["10.0.0.2"]))).unwrap();
     let addresses = &world.workloads.endpoint(&web).unwrap().endpoint.addresses;
-    assert_eq!(addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.0.0.2"], "and no other");
+    assert_eq!(
+        addresses.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        ["10.0.0.2"],
+        "no other address is assigned"
+    );
     assert_eq!(world.ipam.used(&network, &block), Some(2));
-    // Nobody came for the other one.
+    // The second reservation expires unused.
     world.apply(Update::Rested((network.clone(), block, "10.0.0.3".parse().unwrap()))).unwrap();
     assert_eq!(world.ipam.used(&network, &block), Some(1));
     assert_eq!(reserve(&mut world, "10.0.0.0/16", Some("10.0.0.3")).unwrap(), "10.0.0.3/32");
-    // A start that failed is tried again.
+    // Docker reserves the same address again when it retries a failed start.
     assert_eq!(reserve(&mut world, "10.0.0.0/16", Some("10.0.0.3")).unwrap(), "10.0.0.3/32");
     let refused = reserve(&mut world, "10.0.0.0/16", Some("10.0.0.2")).unwrap_err();
     assert!(matches!(refused, Refused::NotFree(_)), "{refused}");
 }
 
 #[test]
-fn a_reservation_has_a_block_claimed_for_it() {
+fn waiting_reservation_claims_block() {
     let mut world = world();
     let wanted = Reservation { pool: "10.0.0.0/16".parse().unwrap(), address: "10.0.9.9".parse().ok() };
     let refused = world.reserve(&wanted).unwrap_err();
@@ -133,7 +138,7 @@ fn a_reservation_has_a_block_claimed_for_it() {
 }
 
 #[test]
-fn a_docker_network_has_the_range_of_a_pool() {
+fn docker_subnet_must_match_pool() {
     let mut world = world();
     let subnet = |text: &str| -> Cidr { text.parse().unwrap() };
     assert_eq!(query::subnet_network(&world, &subnet("10.1.0.0/16")).unwrap().name.as_str(), "other");
@@ -143,7 +148,7 @@ fn a_docker_network_has_the_range_of_a_pool() {
         "10.9.0.0/16 is no pool of a ClusterNetwork; name the network's pool: docker network create -d tartan --ipam-driver \
          tartan --ipv6 --subnet 10.0.0.0/16 --subnet fd00::/56 NAME"
     );
-    // Docker would ask for an IPv4 pool all the same.
+    // An IPv6-only network offers no subnets, because Docker would still request an IPv4 pool.
     let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
     network.pools.retain(|pool| pool.family() == Family::Ipv6);
     world.apply(Update::Network(network.name.clone(), Some(network))).unwrap();
@@ -158,7 +163,7 @@ fn host_end(rows: &[Row]) -> &Link {
 }
 
 #[test]
-fn nothing_passes_until_the_labels_are_known_by_which_policies_select() {
+fn traffic_is_blocked_until_container_labels_are_known() {
     let mut world = world();
     let web = key("web", "eth0");
     let mut wanted = attach(&web, Runtime::Podman, &[]);
@@ -166,31 +171,38 @@ fn nothing_passes_until_the_labels_are_known_by_which_policies_select() {
     wanted.container.as_mut().unwrap().awaits_labels = true;
     world.apply(Update::Attach(wanted)).unwrap();
     world.apply(Update::Added(web.clone())).unwrap();
-    let is_frame = |row: &Row| matches!(row, Row::Element(Element { value: ElementValue::Mac(..), .. }));
-    let is_about_link = |row: &Row| matches!(row, Row::Link(_) | Row::Policy(_)) || is_frame(row);
+    let is_mac_element =
+        |row: &Row| matches!(row, Row::Element(Element { value: ElementValue::Mac(..), .. }));
+    let is_link_setup = |row: &Row| matches!(row, Row::Link(_) | Row::Policy(_)) || is_mac_element(row);
     let rows = lower(&Choice::Endpoint(choice(&world, &web)), None);
-    assert!(rows.iter().any(is_frame), "what its kernel sends by itself would be noted as denied");
-    assert!(host_end(&rows).up, "the pod finds a link with a carrier");
-    assert!(rows.iter().all(is_about_link), "{rows:?}");
+    assert!(
+        rows.iter().any(is_mac_element),
+        "the container kernel's own multicast reports must not count as denials"
+    );
+    assert!(host_end(&rows).up, "the container must see a link with a carrier");
+    assert!(rows.iter().all(is_link_setup), "{rows:?}");
     assert_eq!(world.decide(&Scope::Endpoint(web.clone())).record, None);
-    let about = Description {
+    let description = Description {
         pod: "default/shop-web-1".parse().unwrap(),
         labels: [("app", "web"), ("tier", "back")].map(|(key, value)| (key.into(), value.into())).into(),
         names: vec!["web".parse().unwrap()],
     };
-    let effects = world.apply(Update::Described(web.clone(), about.clone())).unwrap();
+    let effects = world.apply(Update::Described(web.clone(), description.clone())).unwrap();
     assert!(effects.dirty.contains(&Scope::Endpoint(web.clone())));
     assert!(matches!(effects.records.as_slice(), [Record::Endpoint(_)]), "{:?}", effects.records);
     assert!(choice(&world, &web).open);
     let published = world.decide(&Scope::Endpoint(web.clone())).record.unwrap();
     let labels: Vec<&str> = published.labels.values().map(|value| value.as_str()).collect();
-    assert_eq!(labels, ["web", "front"], "an option counts before the container's own label");
-    assert_eq!((published.pod, published.names), (about.pod.clone(), about.names.clone()));
-    assert!(world.apply(Update::Described(web, about)).unwrap().records.is_empty(), "it is known");
+    assert_eq!(labels, ["web", "front"], "labels given at attach override the container's labels");
+    assert_eq!((published.pod, published.names), (description.pod.clone(), description.names.clone()));
+    assert!(
+        world.apply(Update::Described(web, description)).unwrap().records.is_empty(),
+        "nothing has changed"
+    );
 }
 
 #[test]
-fn without_policy_nothing_waits_for_labels() {
+fn container_does_not_wait_for_labels_if_policy_is_disabled() {
     let mut world = world();
     let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
     network.policy = false;
@@ -200,11 +212,11 @@ fn without_policy_nothing_waits_for_labels() {
     wanted.container.as_mut().unwrap().awaits_labels = true;
     world.apply(Update::Attach(wanted)).unwrap();
     assert!(choice(&world, &web).open);
-    assert!(world.decide(&Scope::Endpoint(web)).record.is_some(), "others ask for its name");
+    assert!(world.decide(&Scope::Endpoint(web)).record.is_some(), "other nodes need to resolve its name");
 }
 
 #[test]
-fn containers_are_found_by_all_their_names_on_all_nodes() {
+fn container_names_and_aliases_resolve_across_nodes() {
     let mut world = world();
     world.apply(Update::ServesNames).unwrap();
     let mut wanted = attach(&key("web", "eth0"), Runtime::Podman, &["10.0.0.7", "fd00::7"]);
@@ -228,7 +240,7 @@ fn containers_are_found_by_all_their_names_on_all_nodes() {
     };
     publish("a", "default/my-db-1", "10.0.5.2");
     publish("b", "elsewhere/web", "10.0.5.3");
-    // A node speaks for its own blocks only.
+    // This entry is ignored, because the address is not in one of the publishing node's blocks.
     publish("c", "default/web", "10.0.0.9");
     let named = |world: &World, name: &str| {
         let found = query::addresses_named(world, name, None)?;
@@ -238,13 +250,14 @@ fn containers_are_found_by_all_their_names_on_all_nodes() {
     assert_eq!(named(&world, "my_db_1").as_deref(), Some("10.0.5.2"));
     assert_eq!(named(&world, "Shop").as_deref(), Some("10.0.0.7 10.0.5.2 fd00::7"));
     assert_eq!(named(&world, "mail"), None);
-    // Another container of that node still has the other name.
+    // Removing a container removes its name, but the shared alias still resolves to the local container.
     world.apply(Update::Endpoint(OTHER, key("a", "eth0"), None)).unwrap();
     assert_eq!(named(&world, "my_db_1"), None);
     assert_eq!(named(&world, "Shop").as_deref(), Some("10.0.0.7 fd00::7"));
 }
 
-/// Two containers in one network each, `web` and `mail`, and `both` in the two; `web` and `both` publish a port.
+/// Returns a node with three containers: `web` in network `default`, `mail` in `other`, and `both` in both networks.
+/// `web` and `both` each publish a port.
 fn two_networks() -> World {
     let mut world = world();
     for (container, interface, pod, network, ip, published) in [
@@ -273,7 +286,7 @@ fn two_networks() -> World {
 }
 
 #[test]
-fn a_container_finds_others_in_its_own_networks_only() {
+fn container_resolves_names_only_in_its_own_networks() {
     let world = two_networks();
     let found = |client: &str, name: &str| {
         let found = query::addresses_named(&world, name, client.parse().ok()).unwrap_or_default();
@@ -283,12 +296,12 @@ fn a_container_finds_others_in_its_own_networks_only() {
     assert_eq!(found("10.1.0.2", "both"), "10.1.0.3");
     assert_eq!(found("10.1.0.2", "web"), "");
     assert_eq!(found("10.1.0.3", "web"), "10.0.0.2");
-    assert_eq!(found("172.30.0.1", "both"), "10.0.0.3 10.1.0.3", "the node reaches all");
+    assert_eq!(found("172.30.0.1", "both"), "10.0.0.3 10.1.0.3", "the node reaches all networks");
 }
 
-struct NoWays;
+struct NoRoutes;
 
-impl Ways for NoWays {
+impl Ways for NoRoutes {
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }
@@ -303,19 +316,19 @@ impl Ways for NoWays {
 fn explain(world: &World, from: &str, to: &str, port: u16) -> Explanation {
     let (source, destination) = (from.parse().unwrap(), to.parse().unwrap());
     let (protocol, family, source_port, icmp, http) = (ProtocolNumber(6), None, None, None, None);
-    let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
-    query::explain(world, &asked, &NoWays).unwrap()
+    let input = Explain { source, destination, port, protocol, family, source_port, icmp, http };
+    query::explain(world, &input, &NoRoutes).unwrap()
 }
 
 #[test]
-fn an_explanation_is_about_the_network_that_both_are_in() {
+fn explain_uses_network_shared_by_both_containers() {
     let world = two_networks();
     let ends = |from: &str, to: &str| {
-        let told = explain(&world, from, to, 80);
-        format!("{} {} {}", told.verdict, told.from, told.to)
+        let explanation = explain(&world, from, to, 80);
+        format!("{} {} {}", explanation.verdict, explanation.from, explanation.to)
     };
     assert_eq!(ends("web", "both"), "allow 10.0.0.2 10.0.0.3");
-    assert_eq!(ends("both", "192.0.2.7"), "allow 10.1.0.3 192.0.2.7", "by its default route");
+    assert_eq!(ends("both", "192.0.2.7"), "allow 10.1.0.3 192.0.2.7", "the default route selects the source");
     assert_eq!(ends("both", "mail"), "allow 10.1.0.3 10.1.0.2");
     assert_eq!(ends("mail", "web"), "deny 10.1.0.2 10.0.0.2");
     let reason = explain(&world, "mail", "web", 80).reason;
@@ -323,7 +336,7 @@ fn an_explanation_is_about_the_network_that_both_are_in() {
 }
 
 #[test]
-fn an_explanation_follows_a_published_port_to_its_container() {
+fn explain_follows_published_port_to_container() {
     let world = two_networks();
     let reached = explain(&world, "web", "172.30.0.1", 8081);
     assert_eq!((reached.verdict, reached.to.to_string()), (Verdict::Deny, "10.1.0.3".into()));
@@ -334,28 +347,28 @@ fn an_explanation_follows_a_published_port_to_its_container() {
 }
 
 #[test]
-fn policies_about_a_nodes_own_ports_do_not_close_those_that_it_passes_on() {
+fn host_endpoint_does_not_block_published_ports() {
     let mut world = two_networks();
     let text = "{apiVersion: projectcalico.org/v3, kind: HostEndpoint, metadata: {name: n1}, \
                 spec: {node: n1, interfaceName: '*'}}";
     let Object::Policy(host) = parse("test", text).unwrap().remove(0) else { panic!("{text}") };
-    let facts = [
+    let updates = [
         Update::Node(OTHER, Some(node(2, &[4]))),
         Update::Block("default".parse().unwrap(), "10.0.5.0/24".parse().unwrap(), Some(OTHER)),
         Update::PolicyObject(host.kind(), host.name(), Some(Arc::new(host))),
     ];
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world.finish_batch();
-    // The second is a pod on another node, whose address the connection has by then.
+    // The second client is a pod on another node, so its connection arrives with that node's address.
     for client in ["192.0.2.7", "10.0.5.2"] {
         let [own, published] = [8082, 8080].map(|port| explain(&world, client, "172.30.0.1", port));
         assert_eq!((own.verdict, published.verdict), (Verdict::Deny, Verdict::Allow), "{client}");
     }
 }
 
-/// They go by the port that was called, not by the pod's.
+/// A pre-DNAT policy matches the published port on the node, not the container's port.
 #[test]
-fn policies_about_called_ports_close_published_ones() {
+fn pre_dnat_policy_blocks_published_port() {
     let mut world = two_networks();
     let objects = "
 apiVersion: projectcalico.org/v3
@@ -382,21 +395,25 @@ spec:
 }
 
 #[test]
-fn an_explanation_knows_other_names_and_that_several_containers_have_one() {
+fn explain_resolves_alias_shared_by_several_containers() {
     let mut world = world();
     for (name, runtime, ip) in [("a", Runtime::Docker, "10.0.0.2"), ("b", Runtime::Podman, "10.0.0.3")] {
         let container = Some(Container { runtime, names: vec!["db".parse().unwrap()], awaits_labels: false });
         let key = key(name, "eth0");
         world.apply(Update::Attach(Attach { container, ..attach(&key, runtime, &[ip]) })).unwrap();
     }
-    let told = explain(&world, "192.0.2.7", "db", 80);
-    assert_eq!((told.verdict, told.to.to_string()), (Verdict::Allow, "10.0.0.2".into()));
-    assert!(told.reason.contains("0 of 2 connections between them are denied"), "{}", told.reason);
+    let explanation = explain(&world, "192.0.2.7", "db", 80);
+    assert_eq!((explanation.verdict, explanation.to.to_string()), (Verdict::Allow, "10.0.0.2".into()));
+    assert!(
+        explanation.reason.contains("0 of 2 connections between them are denied"),
+        "{}",
+        explanation.reason
+    );
 }
 
-/// The first pod was added before the network's attachment was changed.
+/// The first pod was added before the network changed from bridged to routed attachment.
 #[test]
-fn an_explanation_says_that_bridged_and_routed_pods_do_not_meet() {
+fn explain_reports_that_bridged_and_routed_pods_cannot_connect() {
     let mut world = world();
     let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
     for (name, ip, attachment) in
@@ -411,7 +428,7 @@ fn an_explanation_says_that_bridged_and_routed_pods_do_not_meet() {
 }
 
 #[test]
-fn questions_for_names_are_answered_at_addresses_of_the_loopback_interface() {
+fn dns_server_addresses_are_on_loopback() {
     let mut world = world();
     assert!(query::name_servers(&world).is_empty());
     world.apply(Update::ServesNames).unwrap();
@@ -423,9 +440,9 @@ fn questions_for_names_are_answered_at_addresses_of_the_loopback_interface() {
     assert_eq!(held, ["address 169.254.1.53/32 dev lo", "address fd74:6172:7461:6e::53/128 dev lo"]);
 }
 
-/// Docker is told of the default route once, and makes the routes that it is told of itself.
+/// Docker installs the routes that the agent reports to it. The default route is reported for only one interface.
 #[test]
-fn routes_stand_beside_those_that_docker_makes() {
+fn container_routes_coexist_with_docker_routes() {
     let mut world = world();
     let mut add = |interface: &str, network: &str, ip: &str| {
         let key = key("sandbox", interface);
@@ -436,23 +453,23 @@ fn routes_stand_beside_those_that_docker_makes() {
         world.apply(Update::Entered(key.clone(), place, "eth5".parse().unwrap())).unwrap();
         assert!(!world.workloads.endpoint(&key).unwrap().endpoint.is_outside());
         let choice = choice(&world, &key);
-        let told: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
+        let reported: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
         let rows = inside(&choice);
         assert!(rows.link(&"eth5".parse().unwrap()).is_some());
         let metrics = rows.iter().filter_map(|row| match row {
             Row::Route(route) => Some(route.metric),
             _ => None,
         });
-        assert_eq!(metrics.collect::<BTreeSet<_>>(), BTreeSet::from([1]), "behind Docker's");
-        told
+        assert_eq!(metrics.collect::<BTreeSet<_>>(), BTreeSet::from([1]), "Docker's routes take precedence");
+        reported
     };
     assert_eq!(add("td0", "default", "10.0.0.2"), ["0.0.0.0/0", "10.0.0.0/16"]);
     assert_eq!(add("td1", "other", "10.1.0.2"), ["10.1.0.0/16"]);
 }
 
-/// podman sets up several networks in any order, another one at each start.
+/// podman sets up a container's networks in an arbitrary order that changes with each start.
 #[test]
-fn eth0_of_podman_has_the_default_route_and_the_ports_whenever_it_comes() {
+fn podman_eth0_gets_default_route_and_ports_in_any_order() {
     let port = HostPort {
         protocol: Protocol::Tcp,
         port: Port::new(8080).unwrap(),
@@ -482,7 +499,7 @@ fn eth0_of_podman_has_the_default_route_and_the_ports_whenever_it_comes() {
             });
             metrics.min()
         };
-        // podman's own networks have default routes of metric 100.
+        // podman's own networks have default routes with metric 100.
         for dst in ["0.0.0.0/0", "::/0"] {
             assert!(metric(&first, dst).unwrap() < 100, "{order:?}: {dst}");
             assert!(metric(&other, dst).is_none_or(|metric| metric > 100), "{order:?}: {dst}");
@@ -493,7 +510,7 @@ fn eth0_of_podman_has_the_default_route_and_the_ports_whenever_it_comes() {
 }
 
 #[test]
-fn a_published_port_is_the_first_that_is_free() {
+fn first_free_host_port_in_range_is_chosen() {
     let mut world = world();
     let port = |number: u16| HostPort {
         protocol: Protocol::Tcp,

@@ -1,4 +1,4 @@
-//! What `tartan denied` tells of packets that policies refused.
+//! Tests for how `tartan denied` reports the packets that policies denied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,7 +16,8 @@ const WEB: &str = "10.244.1.10";
 const DB: &str = "10.244.1.11";
 const OUTSIDE: &str = "192.0.2.7";
 
-/// Pods default/web and shop/db, each with a policy of its namespace: web may send nothing but to port 80, db takes nothing.
+/// Returns a node with two pods and a policy for each: default/web may only connect to port 80, and shop/db accepts no
+/// connections.
 fn world() -> World {
     let id = NodeId::from_bytes([1; 16]);
     let mut world = World::new(id, "n1".parse().unwrap());
@@ -34,14 +35,14 @@ fn world() -> World {
         is_strict: false,
         preferred: None,
     };
-    let mut facts = vec![
+    let mut updates = vec![
         Update::Uplink(Ok(uplink)),
         Update::Network(network.name.clone(), Some(network)),
         Update::Block("default".parse().unwrap(), "10.244.1.0/24".parse().unwrap(), Some(id)),
         Update::InSync,
     ];
     for (pod, address, link) in [("default/web", WEB, "tt000000000001"), ("shop/db", DB, "tt000000000002")] {
-        facts.push(Update::Attach(Attach {
+        updates.push(Update::Attach(Attach {
             key: AttachmentKey { container: link.parse().unwrap(), interface: "eth0".parse().unwrap() },
             pod: pod.parse().unwrap(),
             network: "default".parse().unwrap(),
@@ -59,14 +60,14 @@ fn world() -> World {
             container: None,
         }));
     }
-    facts.push(policy("default/out", "policyTypes: [Egress], egress: [{ports: [{port: 80}]}]"));
-    facts.push(policy("shop/closed", "policyTypes: [Ingress]"));
-    learn(&mut world, facts);
+    updates.push(policy("default/out", "policyTypes: [Egress], egress: [{ports: [{port: 80}]}]"));
+    updates.push(policy("shop/closed", "policyTypes: [Ingress]"));
+    apply_batch(&mut world, updates);
     world
 }
 
-fn learn(world: &mut World, facts: Vec<Update>) {
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+fn apply_batch(world: &mut World, updates: Vec<Update>) {
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world.finish_batch();
 }
 
@@ -94,7 +95,7 @@ fn denial(direction: Direction, (source, from): (&str, u16), (destination, to): 
     }
 }
 
-fn heard(world: &World, denials: &[Denial]) -> Denials {
+fn record_denials(world: &World, denials: &[Denial]) -> Denials {
     let mut all = Denials::default();
     for (second, denial) in (1..).zip(denials) {
         all.note(world, denial, Duration::from_secs(second));
@@ -102,34 +103,35 @@ fn heard(world: &World, denials: &[Denial]) -> Denials {
     all
 }
 
-fn rows(world: &World, heard: &Denials) -> Vec<DeniedRow> {
-    query::report_denials(world, heard, |time| format!("t{}", time.as_secs()))
+fn rows(world: &World, recorded: &Denials) -> Vec<DeniedRow> {
+    query::report_denials(world, recorded, |time| format!("t{}", time.as_secs()))
 }
 
 fn report(world: &World, denials: &[Denial]) -> Vec<DeniedRow> {
-    rows(world, &heard(world, denials))
+    rows(world, &record_denials(world, denials))
 }
 
-/// A row in one line.
+/// Formats a report row as one line.
 fn line(row: &DeniedRow) -> String {
-    let of = row.connection.as_ref().unwrap();
+    let connection = row.connection.as_ref().unwrap();
     let end =
         |end: &tartan_api::verb::End| end.pod.as_ref().map_or(end.address.to_string(), ToString::to_string);
-    let policy = of.policy.as_ref().map(|rule| format!("{}/{}", rule.namespace.as_ref().unwrap(), rule.name));
+    let policy =
+        connection.policy.as_ref().map(|rule| format!("{}/{}", rule.namespace.as_ref().unwrap(), rule.name));
     format!(
         "{:?} {} -> {} {} {:?} {:?}, {} default {}, {} of {} bytes {}..{}, link {}",
-        of.direction,
-        end(&of.from),
-        end(&of.to),
-        of.protocol,
-        of.port,
-        of.icmp_type,
-        policy.unwrap_or("nobody".into()),
-        of.default,
+        connection.direction,
+        end(&connection.from),
+        end(&connection.to),
+        connection.protocol,
+        connection.port,
+        connection.icmp_type,
+        policy.unwrap_or("no policy".into()),
+        connection.default,
         row.packets,
         row.bytes,
-        of.first,
-        of.last,
+        connection.first,
+        connection.last,
         row.link.as_ref().map_or("-".into(), ToString::to_string),
     )
 }
@@ -139,13 +141,13 @@ fn lines(world: &World, denials: &[Denial]) -> Vec<String> {
 }
 
 #[test]
-fn a_row_names_the_pods_and_the_policy() {
+fn row_names_pods_and_policy() {
     let world = world();
     let denials = [
         denial(Direction::Ingress, (WEB, 40_000), (DB, 80)),
         denial(Direction::Egress, (WEB, 40_001), (OUTSIDE, 443)),
         denial(Direction::Ingress, (OUTSIDE, 50_000), (DB, 5432)),
-        // The same again from another port.
+        // Repeats the first connection from another source port.
         denial(Direction::Ingress, (WEB, 40_002), (DB, 80)),
     ];
     assert_eq!(
@@ -159,9 +161,9 @@ fn a_row_names_the_pods_and_the_policy() {
     assert_eq!(lines(&world, &[]), [""; 0]);
 }
 
-/// Two connections were cut, and both ends send on.
+/// A policy change has cut two established connections, and both sides keep sending.
 #[test]
-fn answers_are_told_as_their_connection() {
+fn denied_replies_are_counted_with_their_connection() {
     let world = world();
     let denials = [
         denial(Direction::Ingress, (DB, 80), (WEB, 40_000)),
@@ -185,7 +187,7 @@ fn answers_are_told_as_their_connection() {
 }
 
 #[test]
-fn what_was_refused_last_comes_first() {
+fn most_recent_denial_is_listed_first() {
     let ports = [81, 80, 82, 80];
     let denials = ports.map(|port| denial(Direction::Ingress, (WEB, 40_000), (DB, port)));
     let port = |row: &DeniedRow| row.connection.as_ref().unwrap().port;
@@ -194,48 +196,50 @@ fn what_was_refused_last_comes_first() {
 }
 
 #[test]
-fn what_is_allowed_by_now_names_no_policy() {
+fn row_names_no_policy_once_connection_is_allowed() {
     let mut world = world();
-    learn(&mut world, vec![Update::Policy("shop/closed".parse().unwrap(), None)]);
+    apply_batch(&mut world, vec![Update::Policy("shop/closed".parse().unwrap(), None)]);
     let row = &report(&world, &[denial(Direction::Ingress, (WEB, 40_000), (DB, 80))])[0];
-    let of = row.connection.as_ref().unwrap();
-    assert_eq!((of.policy.as_ref(), of.default, of.port), (None, false, Some(80)));
-    // Another policy of another side does not count: it was ingress that refused.
+    let connection = row.connection.as_ref().unwrap();
+    assert_eq!((connection.policy.as_ref(), connection.default, connection.port), (None, false, Some(80)));
+    // The client's egress policy denies port 81, but it is not reported, because the packet was denied on ingress.
     let text = line(&report(&world, &[denial(Direction::Ingress, (WEB, 40_000), (DB, 81))])[0]);
-    assert!(text.contains("nobody"), "{text}");
+    assert!(text.contains("no policy"), "{text}");
 }
 
-/// The corrected policy still refuses the other way round, which nobody has tried.
+/// After the fix, a policy still denies connections in the opposite direction. The denied packet must not be
+/// reinterpreted as a reply in such a connection.
 #[test]
-fn a_row_keeps_its_ends_when_its_connection_is_allowed() {
+fn row_keeps_client_and_server_once_connection_is_allowed() {
     for port in [5432, 50_051] {
         let mut world = world();
-        learn(&mut world, vec![policy("shop/quiet", "policyTypes: [Egress]")]);
+        apply_batch(&mut world, vec![policy("shop/quiet", "policyTypes: [Egress]")]);
         let packet = denial(Direction::Egress, (WEB, 40_000), (DB, port));
-        let mut all = heard(&world, &[packet]);
+        let mut all = record_denials(&world, &[packet]);
         let row = |policy: &str, sums: &str| {
             format!(
                 "Egress default/web -> shop/db tcp Some({port}) None, {policy}, {sums}, link tt000000000001"
             )
         };
-        let told = |world: &World, all: &Denials| rows(world, all).iter().map(line).collect::<Vec<_>>();
-        assert_eq!(told(&world, &all), [row("default/out default true", "1 of 60 bytes t1..t1")]);
-        learn(&mut world, vec![Update::Policy("default/out".parse().unwrap(), None)]);
-        assert_eq!(told(&world, &all), [row("nobody default false", "1 of 60 bytes t1..t1")]);
-        // The kernel has the change a moment later.
+        let report_lines =
+            |world: &World, all: &Denials| rows(world, all).iter().map(line).collect::<Vec<_>>();
+        assert_eq!(report_lines(&world, &all), [row("default/out default true", "1 of 60 bytes t1..t1")]);
+        apply_batch(&mut world, vec![Update::Policy("default/out".parse().unwrap(), None)]);
+        assert_eq!(report_lines(&world, &all), [row("no policy default false", "1 of 60 bytes t1..t1")]);
+        // The kernel receives the policy change slightly later, so it denies one more packet.
         all.note(&world, &packet, Duration::from_secs(2));
-        assert_eq!(told(&world, &all), [row("nobody default false", "2 of 120 bytes t1..t2")]);
+        assert_eq!(report_lines(&world, &all), [row("no policy default false", "2 of 120 bytes t1..t2")]);
     }
 }
 
 #[test]
-fn a_sender_is_a_server_as_long_as_its_port_stays() {
+fn sender_is_treated_as_server_until_its_port_changes() {
     let mut world = world();
-    let mut all = heard(&world, &[denial(Direction::Ingress, (DB, 50_051), (WEB, 40_000))]);
+    let mut all = record_denials(&world, &[denial(Direction::Ingress, (DB, 50_051), (WEB, 40_000))]);
     let opened = Update::Policy("shop/closed".parse().unwrap(), None);
-    learn(&mut world, vec![opened, policy("default/closed", "policyTypes: [Ingress]")]);
+    apply_batch(&mut world, vec![opened, policy("default/closed", "policyTypes: [Ingress]")]);
     let text = line(&rows(&world, &all)[0]);
-    assert!(text.starts_with("Ingress default/web -> shop/db tcp Some(50051) None, nobody"), "{text}");
+    assert!(text.starts_with("Ingress default/web -> shop/db tcp Some(50051) None, no policy"), "{text}");
     all.note(&world, &denial(Direction::Ingress, (DB, 45_000), (WEB, 40_000)), Duration::from_secs(2));
     let text = line(&rows(&world, &all)[0]);
     assert!(
@@ -244,9 +248,9 @@ fn a_sender_is_a_server_as_long_as_its_port_stays() {
     );
 }
 
-/// Policies allow it by the time it is heard of, and refuse a ping the other way round.
+/// When the denial arrives, the policies already allow this ping, but they deny a ping in the opposite direction.
 #[test]
-fn an_echo_request_is_never_an_answer() {
+fn echo_request_is_never_treated_as_reply() {
     let request = Denial {
         protocol: 1,
         icmp_type: Some(8),
@@ -255,20 +259,20 @@ fn an_echo_request_is_never_an_answer() {
         ..denial(Direction::Ingress, (DB, 0), (WEB, 0))
     };
     let text = line(&report(&world(), &[request])[0]);
-    assert!(text.starts_with("Ingress shop/db -> default/web icmp None Some(8), nobody"), "{text}");
+    assert!(text.starts_with("Ingress shop/db -> default/web icmp None Some(8), no policy"), "{text}");
 }
 
-/// An agent that starts hears of packets before it has read its store.
+/// A starting agent receives denied packets before it has read its store.
 #[test]
-fn policies_that_come_later_tell_who_is_the_client() {
+fn policies_loaded_later_determine_client_and_server() {
     let (empty, world) = (World::new(NodeId::from_bytes([1; 16]), "n1".parse().unwrap()), world());
-    let all = heard(&empty, &[denial(Direction::Ingress, (DB, 50_051), (WEB, 40_000))]);
+    let all = record_denials(&empty, &[denial(Direction::Ingress, (DB, 50_051), (WEB, 40_000))]);
     let text = line(&rows(&world, &all)[0]);
     assert!(text.starts_with("Ingress default/web -> shop/db tcp Some(50051) None, shop/closed"), "{text}");
 }
 
 #[test]
-fn a_line_names_the_rule_that_logs() {
+fn log_line_names_log_rule() {
     let mut world = world();
     let text = "{apiVersion: projectcalico.org/v3, kind: GlobalNetworkPolicy, metadata: {name: audit}, spec: {types: [Egress], \
                 order: 1, egress: [{action: Allow, protocol: UDP}, {action: Log}, {action: Allow}]}}";
@@ -278,7 +282,7 @@ fn a_line_names_the_rule_that_logs() {
         denial(Direction::Egress, (WEB, 40_000), (DB, 80)),
     ];
     assert_eq!(query::report_logged(&world, &packets), [""; 0], "no rule logs");
-    learn(&mut world, vec![Update::PolicyObject(audit.kind(), audit.name(), Some(Arc::new(audit)))]);
+    apply_batch(&mut world, vec![Update::PolicyObject(audit.kind(), audit.name(), Some(Arc::new(audit)))]);
     assert_eq!(
         query::report_logged(&world, &packets),
         [
@@ -288,9 +292,10 @@ fn a_line_names_the_rule_that_logs() {
     );
 }
 
-/// Rows of guards have no fields of connections, and both come back as they were.
+/// Rows for packets that a guard dropped (here for a wrong MAC address) have no connection fields. Both kinds of row
+/// must survive a JSON round trip.
 #[test]
-fn rows_are_json_of_one_level() {
+fn rows_serialize_as_flat_json() {
     let world = world();
     let row = report(&world, &[denial(Direction::Egress, (WEB, 40_001), (OUTSIDE, 443))]).remove(0);
     let json = serde_json::to_value(&row).unwrap();
@@ -312,7 +317,7 @@ fn rows_are_json_of_one_level() {
 }
 
 #[test]
-fn one_who_tries_every_port_leaves_the_others_theirs() {
+fn port_scan_does_not_evict_other_sources() {
     let (world, mut all) = (world(), Denials::default());
     let quiet = denial(Direction::Ingress, (OUTSIDE, 50_000), (DB, 5432));
     all.note(&world, &quiet, Duration::ZERO);
@@ -326,21 +331,21 @@ fn one_who_tries_every_port_leaves_the_others_theirs() {
     assert_eq!(all.len(), MOST_DENIALS_OF_ONE + 1);
     let has = |rows: &[DeniedRow], client: &str, port: u16| {
         let is_it = |row: &DeniedRow| {
-            let of = row.connection.as_ref().unwrap();
-            (of.from.address, of.port) == (client.parse().unwrap(), Some(port))
+            let connection = row.connection.as_ref().unwrap();
+            (connection.from.address, connection.port) == (client.parse().unwrap(), Some(port))
         };
         rows.iter().any(is_it)
     };
-    let told = rows(&world, &all);
-    assert!(has(&told, OUTSIDE, 5432) && has(&told, WEB, 10_000) && !has(&told, WEB, 1));
-    // From everywhere: the oldest go.
+    let reported = rows(&world, &all);
+    assert!(has(&reported, OUTSIDE, 5432) && has(&reported, WEB, 10_000) && !has(&reported, WEB, 1));
+    // When denials from many sources reach the overall limit, the oldest entries are evicted.
     for host in 0..u32::try_from(MOST_DENIALS).unwrap() + 10 {
         let source = IpAddr::from(Ipv4Addr::from(0x0b00_0000 + host));
         all.note(&world, &Denial { source, ..quiet }, Duration::from_secs(20_000));
     }
     assert_eq!(all.len(), MOST_DENIALS);
     assert!(!has(&rows(&world, &all), OUTSIDE, 5432));
-    // The kept ones are counted on.
+    // The remaining entries keep counting packets.
     let last = Denial { source: IpAddr::from(Ipv4Addr::from(0x0b00_0000 + 4000)), ..quiet };
     all.note(&world, &last, Duration::from_secs(30_000));
     assert_eq!(all.len(), MOST_DENIALS);

@@ -1,4 +1,4 @@
-//! The decisions of a node: attachments, paths, pools, policies and BGP.
+//! Integration tests for `tartan-decide`. The tests apply updates to a `World`, then check its decisions and queries.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,13 +9,13 @@
 
 mod attach;
 mod bgp;
-mod calls;
 mod containers;
 mod denials;
-mod facts;
 mod forecast;
+mod generators;
 mod hosts;
-mod laws;
 mod paths;
 mod pools;
+mod properties;
+mod requests;
 mod segment;

@@ -1,4 +1,6 @@
-//! Stories of paths: which way a peer is reached, and what of it stands in the kernel.
+//! Tests for path selection: how this node reaches each peer, and which kernel objects that requires.
+//!
+//! The paths are direct routing, VXLAN, and the sleeve (the agent's userspace UDP tunnel).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,7 +44,8 @@ fn network(spec: &str) -> Network {
     object.resolve().unwrap()
 }
 
-/// n1 in a network, with a block of its own and one for each peer: 10.244.N.0/24 and fd00:10:244:N::/64.
+/// Returns the World of n1 with one network. Each node N owns the blocks 10.244.N.0/24 and fd00:10:244:N::/64, if the
+/// network has that address family.
 fn world(own: &[&str], spec: &str, peers: &[Node]) -> World {
     let mut world = World::new(id(1), "n1".parse().unwrap());
     let own = node(1, own);
@@ -57,30 +60,30 @@ fn world(own: &[&str], spec: &str, peers: &[Node]) -> World {
         preferred: None,
     };
     let network = network(spec);
-    let mut facts =
+    let mut updates =
         vec![Update::Uplink(Ok(uplink)), Update::Network(network.name.clone(), Some(network.clone()))];
     for peer in peers.iter().chain([&own]) {
         let n = peer.id.bytes()[0];
-        facts.push(Update::Node(peer.id, Some(peer.clone())));
+        updates.push(Update::Node(peer.id, Some(peer.clone())));
         for block in [format!("10.244.{n}.0/24"), format!("fd00:10:244:{n}::/64")] {
             let block: Cidr = block.parse().unwrap();
             if network.has_family(block.family()) {
-                facts.push(Update::Block(network.name.clone(), block, Some(peer.id)));
+                updates.push(Update::Block(network.name.clone(), block, Some(peer.id)));
             }
         }
     }
-    facts.push(Update::InSync);
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+    updates.push(Update::InSync);
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world
 }
 
 const DUAL: &str = "pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]";
 
-/// The wanted rows of these tables, as text.
-fn rows(world: &World, tables: &[&str]) -> Vec<String> {
+/// Returns the desired rows, as text, that start with one of the prefixes.
+fn rows(world: &World, prefixes: &[&str]) -> Vec<String> {
     let (rows, _) = query::desired_state(world);
     let texts = rows.iter().map(ToString::to_string);
-    texts.filter(|text| tables.iter().any(|table| text.starts_with(table))).collect()
+    texts.filter(|text| prefixes.iter().any(|table| text.starts_with(table))).collect()
 }
 
 fn routes_to_peers(world: &World) -> Vec<String> {
@@ -99,7 +102,7 @@ fn peer(world: &World, name: &str) -> (Option<String>, Vec<String>) {
 }
 
 #[test]
-fn host_gateway_has_no_tunnel_at_all() {
+fn direct_path_needs_no_tunnel() {
     let spec = format!("{DUAL}, paths: [direct], attachment: routed");
     let peers = [node(2, &["172.30.0.2/16", "fd00:30::2/64"])];
     let world = world(&["172.30.0.1/16", "fd00:30::1/64"], &spec, &peers);
@@ -116,7 +119,7 @@ fn host_gateway_has_no_tunnel_at_all() {
 }
 
 #[test]
-fn where_there_is_no_tunnel_the_loopback_interface_has_the_own_addresses() {
+fn node_addresses_are_on_loopback_if_there_is_no_tunnel() {
     let own = |world: &World| rows(world, &["link", "address"]);
     let spec = format!("{DUAL}, paths: [direct], attachment");
     let addresses = |link: &str| {
@@ -124,22 +127,22 @@ fn where_there_is_no_tunnel_the_loopback_interface_has_the_own_addresses() {
     };
     let mut routed = world(&["172.30.0.1/16"], &format!("{spec}: routed"), &[]);
     let links = own(&routed);
-    assert_eq!(links.len(), 3, "a kernel without marks needs a link: {links:?}");
+    assert_eq!(links.len(), 3, "a kernel that cannot mark addresses needs a Tartan link: {links:?}");
     assert!(links[0].starts_with("link tartan0 bridge") && links[0].contains("mtu 1500"), "{links:?}");
     assert_eq!(&links[1..], addresses("tartan0"));
     routed.apply(Update::MarksAddresses).unwrap();
     assert_eq!(own(&routed), addresses("lo"));
-    let opened = |world: &World| rows(world, &["sysctl net.ipv6.conf.lo."]);
-    assert_eq!(opened(&routed), ["sysctl net.ipv6.conf.lo.disable_ipv6 = 0"]);
-    // Pods on the bridge find the node's addresses there.
+    let loopback_sysctls = |world: &World| rows(world, &["sysctl net.ipv6.conf.lo."]);
+    assert_eq!(loopback_sysctls(&routed), ["sysctl net.ipv6.conf.lo.disable_ipv6 = 0"]);
+    // With bridged pods, the node's addresses stay on the bridge, where the pods can reach them.
     let mut bridged = world(&["172.30.0.1/16"], &format!("{spec}: bridge"), &[]);
     bridged.apply(Update::MarksAddresses).unwrap();
     assert_eq!(own(&bridged).iter().filter(|row| row.contains("dev lo")).count(), 0, "{:?}", own(&bridged));
-    assert_eq!(opened(&bridged), [""; 0]);
+    assert_eq!(loopback_sysctls(&bridged), [""; 0]);
 }
 
 #[test]
-fn a_peer_behind_a_router_takes_the_tunnel() {
+fn peer_behind_router_uses_vxlan() {
     let spec = "paths: [direct, vxlan]";
     let peers = [node(2, &["172.30.0.2/16"]), node(3, &["172.29.0.3/16"])];
     let world = world(&["172.30.0.1/16"], spec, &peers);
@@ -164,7 +167,7 @@ fn a_peer_behind_a_router_takes_the_tunnel() {
 }
 
 #[test]
-fn each_family_of_pods_has_a_path_of_its_own() {
+fn path_is_selected_per_address_family() {
     let spec = format!("{DUAL}, paths: [direct, vxlan]");
     let world = world(&["172.30.0.1/16"], &spec, &[node(2, &["172.30.0.2/16"])]);
     let routes = routes_to_peers(&world);
@@ -174,18 +177,18 @@ fn each_family_of_pods_has_a_path_of_its_own() {
         "{routes:?}"
     );
     let (path, blocked) = peer(&world, "n2");
-    assert_eq!((path.as_deref(), blocked.len()), (Some("vxlan"), 1), "the worse of the two");
+    assert_eq!((path.as_deref(), blocked.len()), (Some("vxlan"), 1), "the worse path is reported");
     assert!(blocked[0].starts_with("direct: ipv6 packets need a next hop"), "{blocked:?}");
 }
 
 #[test]
-fn where_less_fits_than_a_link_takes_routes_say_so() {
+fn route_has_mtu_if_path_mtu_is_below_link_mtu() {
     let small = Node { mtu: 1400.try_into().unwrap(), ..node(2, &["172.30.0.2/16"]) };
     let usual = " onlink src 10.244.1.0";
     for (spec, [to_small, to_usual]) in [
         ("paths: [vxlan]", [" mtu 1350", usual]),
         ("paths: [direct]", [" mtu 1400", usual]),
-        // Pods have less than the uplink, as some of what they send takes the tunnel.
+        // The pod MTU is lower than the uplink's, because some pod traffic may use the tunnel.
         ("paths: [direct, vxlan]", [" mtu 1400", " mtu 1450"]),
         ("paths: [direct], mtu: 1300", [" mtu 1300", " mtu 1300"]),
         ("paths: [vxlan], mtu: 1300", [usual, usual]),
@@ -197,37 +200,37 @@ fn where_less_fits_than_a_link_takes_routes_say_so() {
 }
 
 #[test]
-fn two_nodes_with_one_public_address_are_not_told_apart() {
+fn peers_that_share_public_address_have_no_path() {
     let behind =
         |n: u8, own: &str| Node { public_addresses: vec!["203.0.113.9".parse().unwrap()], ..node(n, &[own]) };
     let mut world = world(&["172.30.0.1/16"], "", &[behind(2, "10.1.0.2/24"), behind(3, "10.1.0.3/24")]);
     let reason = "vxlan: n2 and n3 both have the public address 203.0.113.9, and only one of them can be meant by it; give each a public address of its own";
     assert_eq!(peer(&world, "n2"), (None, vec![reason.into()]));
     assert_eq!(peer(&world, "n3").0, None);
-    // Once the other is gone this one is meant.
-    let learned = world.apply(Update::Node(id(3), None)).unwrap();
-    assert!(learned.dirty.contains(&Scope::Peer(id(2))));
+    // After n3 is removed, the public address identifies n2.
+    let effects = world.apply(Update::Node(id(3), None)).unwrap();
+    assert!(effects.dirty.contains(&Scope::Peer(id(2))));
     assert_eq!(peer(&world, "n2"), (Some("vxlan".into()), vec![]));
     assert!(rows(&world, &["fdb"])[0].contains("dst 203.0.113.9"));
     let nodes = rows(&world, &["element inet nodes_ipv4"]);
-    assert_eq!(nodes.len(), 3, "its own address and that of its NAT: {nodes:?}");
+    assert_eq!(nodes.len(), 3, "n1's address, and n2's private and public addresses: {nodes:?}");
 }
 
 #[test]
-fn a_missing_uplink_is_named() {
+fn missing_uplink_is_reported() {
     let mut world = world(&["172.30.0.1/16"], "", &[]);
     world.apply(Update::Uplink(Err(NoUplink::Absent("nope".parse().unwrap())))).unwrap();
-    let (_, notes) = query::desired_state(&world);
+    let (_, conditions) = query::desired_state(&world);
     assert_eq!(
-        notes,
+        conditions,
         ["no uplink: there is no interface nope; bring it up or name another one: interface = …"]
     );
 }
 
 #[test]
-fn a_family_whose_pool_went_is_carried_as_long_as_this_node_has_a_block_of_it() {
+fn family_stays_routed_after_pool_removal_while_node_owns_block() {
     let peers = [node(2, &["172.30.0.2/16", "fd00:30::2/64"])];
-    let stands = |world: &World| rows(world, &["sysctl", "link", "address", "route", "neighbor", "fdb"]);
+    let kernel_rows = |world: &World| rows(world, &["sysctl", "link", "address", "route", "neighbor", "fdb"]);
     for path in ["vxlan", "direct"] {
         for (left, gone, block) in [
             ("10.244.0.0/16", "fd00:10:244", "fd00:10:244:1::/64"),
@@ -236,26 +239,26 @@ fn a_family_whose_pool_went_is_carried_as_long_as_this_node_has_a_block_of_it() 
             let others = format!("paths: [{path}], attachment: routed");
             let own = ["172.30.0.1/16", "fd00:30::1/64"];
             let mut world = world(&own, &format!("{DUAL}, {others}"), &peers);
-            let before = (stands(&world), query::pod_mtu(&world, world.networks.iter().next().unwrap()));
+            let before = (kernel_rows(&world), query::pod_mtu(&world, world.networks.iter().next().unwrap()));
             assert!(before.0.iter().any(|row| row.starts_with("route") && row.contains(gone)), "{before:?}");
             let network = network(&format!("pools: [{{cidr: \"{left}\"}}], {others}"));
             world.apply(Update::Network(network.name.clone(), Some(network.clone()))).unwrap();
-            assert_eq!((stands(&world), query::pod_mtu(&world, &network)), before, "{path}: {gone}");
+            assert_eq!((kernel_rows(&world), query::pod_mtu(&world, &network)), before, "{path}: {gone}");
             world.apply(Update::Block(network.name.clone(), block.parse().unwrap(), None)).unwrap();
-            let after = stands(&world);
+            let after = kernel_rows(&world);
             assert!(!after.iter().any(|row| row.contains(gone)), "{after:?}");
             assert!(after.iter().any(|row| row.starts_with("route")), "{after:?}");
         }
     }
 }
 
-const END: SleeveEnd = SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) };
+const SLEEVE: SleeveEnd = SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) };
 
-/// n1 and n2 on one link, both with a sleeve.
+/// Returns the World of n1 with the peer n2 on the same link. Both nodes run the sleeve.
 fn with_sleeve(spec: &str) -> World {
-    let peer = Node { sleeve: Some(END), ..node(2, &["172.30.0.2/16"]) };
+    let peer = Node { sleeve: Some(SLEEVE), ..node(2, &["172.30.0.2/16"]) };
     let mut world = world(&["172.30.0.1/16"], spec, &[peer]);
-    world.apply(Update::Sleeve(Some(END))).unwrap();
+    world.apply(Update::Sleeve(Some(SLEEVE))).unwrap();
     world
 }
 
@@ -265,7 +268,7 @@ fn set_fault(world: &mut World, path: Path, fault: Option<PathFault>) {
 }
 
 #[test]
-fn packets_take_the_sleeve_while_vxlan_loses_them() {
+fn traffic_falls_back_to_sleeve_while_vxlan_fails() {
     let mut world = with_sleeve("paths: [vxlan, sleeve]");
     let by_vxlan = "route 10.244.2.0/24 via 10.244.2.0 dev tartan.1 onlink src 10.244.1.0";
     let routes = |world: &World| rows(world, &["route 10.244.2."]);
@@ -274,21 +277,21 @@ fn packets_take_the_sleeve_while_vxlan_loses_them() {
     assert!(query::sleeve_setup(&world).unwrap().peers[&id(2)].is_fallback);
     let by_sleeve = "route 10.244.2.0/24 dev tartan-sl src 10.244.1.0";
     assert_eq!(routes(&world), [by_sleeve, &format!("{by_vxlan} metric 8411")]);
-    assert_eq!(rows(&world, &["fdb"]).len(), 1, "VXLAN is ready for probes, and for the way back");
+    assert_eq!(rows(&world, &["fdb"]).len(), 1, "VXLAN stays configured for probes and recovery");
     let why = "vxlan: n2 does not answer through it; let UDP to port 8472 pass between the nodes";
     assert_eq!(peer(&world, "n2"), (Some("sleeve".into()), vec![why.into()]));
     let device = rows(&world, &["link tartan-sl"]);
     assert!(device.len() == 1 && device[0].contains(" tun ") && device[0].contains("mtu 1450"), "{device:?}");
-    // With no way that works the first one stays: the node may be down.
+    // If all paths fail, the preferred path is used, because the peer may simply be down.
     set_fault(&mut world, Path::Sleeve, Some(PathFault::NoAnswer));
     assert_eq!(routes(&world), [by_vxlan]);
     set_fault(&mut world, Path::Vxlan, None);
     assert_eq!((routes(&world), peer(&world, "n2").1), (vec![by_vxlan.to_owned()], vec![]));
 }
 
-/// The kernel's loose filter drops them on devices without an address.
+/// Even in loose mode, the kernel's reverse path filter drops packets that arrive on a device without an address.
 #[test]
-fn packets_may_come_in_by_each_tunnel() {
+fn tunnel_devices_have_loose_rp_filter_and_address() {
     let world = with_sleeve("paths: [vxlan, sleeve]");
     for device in ["tartan-sl", "tartan.1"] {
         let filter = format!("sysctl net.ipv4.conf.{device}.rp_filter");
@@ -299,7 +302,7 @@ fn packets_may_come_in_by_each_tunnel() {
 }
 
 #[test]
-fn each_path_that_is_tried_has_a_route_of_its_own() {
+fn each_probed_path_has_its_own_route() {
     let mut world = with_sleeve("paths: [direct, vxlan, sleeve]");
     set_fault(&mut world, Path::Direct, Some(PathFault::NoAnswer));
     set_fault(&mut world, Path::Vxlan, Some(PathFault::LargePacketsLost));
@@ -315,9 +318,9 @@ fn each_path_that_is_tried_has_a_route_of_its_own() {
     assert_eq!(targets, [(Path::Sleeve, None), (Path::Direct, by("eth0")), (Path::Vxlan, by("tartan.1"))]);
 }
 
-/// People lower it because a link between the nodes carries no more.
+/// Users lower the MTU when a link between the nodes cannot carry larger packets, so larger probes would be lost.
 #[test]
-fn probes_are_no_larger_than_the_packets_of_pods() {
+fn probes_do_not_exceed_pod_mtu() {
     let world = with_sleeve("paths: [vxlan], mtu: 1250");
     let targets =
         query::probe_targets(&world, world.peers.get(&id(2)).unwrap(), &world.decide(&Scope::Peer(id(2))));
@@ -325,7 +328,7 @@ fn probes_are_no_larger_than_the_packets_of_pods() {
 }
 
 #[test]
-fn what_a_path_was_found_to_carry_is_said_on_its_routes() {
+fn discovered_path_mtu_is_set_on_routes() {
     let mut world = with_sleeve("paths: [sleeve]");
     assert_eq!(peer_row(&world, "n2").mtu.map(u32::from), Some(1450));
     let state = PathState { fault: None, mtu: Mtu::try_from(1300).ok() };
@@ -339,7 +342,7 @@ fn what_a_path_was_found_to_carry_is_said_on_its_routes() {
 }
 
 #[test]
-fn encrypted_packets_take_vxlan_where_kernels_encrypt_it_and_else_the_sleeve() {
+fn encryption_uses_vxlan_with_ipsec_or_falls_back_to_sleeve() {
     let mut world = with_sleeve("paths: [direct, vxlan], encryption: required");
     let row = |world: &World| {
         let PeerRow { path, sealed, cipher, blocked, .. } = peer_row(world, "n2");
@@ -347,7 +350,7 @@ fn encrypted_packets_take_vxlan_where_kernels_encrypt_it_and_else_the_sleeve() {
     };
     let direct = || "PathNotEncrypted".to_owned();
     let no_keys = vec![direct(), "NoKeys".into()];
-    assert_eq!(row(&world), (Path::Vxlan, false, None, no_keys), "plain packets are dropped there");
+    assert_eq!(row(&world), (Path::Vxlan, false, None, no_keys), "unencrypted VXLAN packets are dropped");
     let why = Some("wrong password".to_owned());
     world.apply(Update::Seal(id(2), Some(Seal { no_keys: why, ..Seal::default() }))).unwrap();
     assert_eq!(query::missing_keys(&world, &id(2)).unwrap().to_string(), "no keys with n2: wrong password");
@@ -356,7 +359,7 @@ fn encrypted_packets_take_vxlan_where_kernels_encrypt_it_and_else_the_sleeve() {
     world.apply(Update::Seal(id(2), Some(sealed.clone()))).unwrap();
     assert_eq!(row(&world), (Path::Vxlan, true, cipher, vec![direct()]));
     assert_eq!(query::missing_keys(&world, &id(2)), None);
-    // ESP is no UDP, and many firewalls do not let it pass.
+    // ESP is a separate IP protocol, which many firewalls block even if they allow UDP.
     set_fault(&mut world, Path::Vxlan, Some(PathFault::NoAnswer));
     assert_eq!(row(&world), (Path::Sleeve, true, cipher, vec![direct(), "PathNotAnswering".into()]));
     let why = "vxlan: n2 does not answer through it; let IP protocol 50 (ESP) pass between the nodes";
@@ -369,7 +372,7 @@ fn encrypted_packets_take_vxlan_where_kernels_encrypt_it_and_else_the_sleeve() {
 }
 
 #[test]
-fn packets_are_plain_until_there_are_keys_if_encryption_is_only_preferred() {
+fn preferred_encryption_sends_plaintext_until_keys_exist() {
     let mut world = with_sleeve("paths: [direct], encryption: preferred");
     assert_eq!(peer(&world, "n2").0, Some("direct".into()));
     let seal = Seal { sleeve: Some(Cipher::Aes256Gcm), ..Seal::default() };
@@ -377,9 +380,9 @@ fn packets_are_plain_until_there_are_keys_if_encryption_is_only_preferred() {
     assert_eq!(peer(&world, "n2").0, Some("sleeve".into()));
 }
 
-/// A peer that hears of it later refuses plain packets until then.
+/// When encryption is turned off, a peer that has not seen the change yet still rejects unencrypted packets.
 #[test]
-fn packets_stay_encrypted_until_both_nodes_have_given_their_keys_up() {
+fn traffic_stays_encrypted_until_both_nodes_drop_their_keys() {
     for (paths, best) in
         [("direct, vxlan", Path::Direct), ("vxlan", Path::Vxlan), ("vxlan, sleeve", Path::Vxlan)]
     {
@@ -389,24 +392,25 @@ fn packets_stay_encrypted_until_both_nodes_have_given_their_keys_up() {
         world.apply(Update::Seal(id(2), Some(seal))).unwrap();
         let plain = network(&format!("paths: [{paths}]"));
         world.apply(Update::Network(plain.name.clone(), Some(plain))).unwrap();
-        let way = |world: &World| {
+        let selected_path = |world: &World| {
             let PeerRow { path, sealed, mtu, .. } = peer_row(world, "n2");
             (path, sealed, mtu.map(u32::from))
         };
-        assert_eq!(way(&world), (Some(Path::Sleeve), true, Some(1434)), "{paths}");
-        assert_eq!(rows(&world, &["element inet encrypted_vnis"]), [""; 0], "this node refuses nothing");
+        assert_eq!(selected_path(&world), (Some(Path::Sleeve), true, Some(1434)), "{paths}");
+        assert_eq!(rows(&world, &["element inet encrypted_vnis"]), [""; 0], "this node accepts plaintext");
         let setup = query::sleeve_setup(&world).expect("keys are in use");
         assert!(setup.peers[&id(2)].is_on_vxlan, "the peer waits for this node's kernel");
 
         world.apply(Update::Seal(id(2), None)).unwrap();
-        let (path, sealed, _) = way(&world);
+        let (path, sealed, _) = selected_path(&world);
         assert_eq!((path, sealed), (Some(best), false), "{paths}");
     }
 }
 
-/// A route that goes with its device would leave them to the default route.
+/// A route disappears with its device. Without a blackhole route, packets would then take the default route
+/// unencrypted.
 #[test]
-fn without_a_way_packets_that_must_be_encrypted_are_dropped() {
+fn required_encryption_adds_blackhole_routes() {
     let blackholes = |spec: &str| rows(&with_sleeve(spec), &["route blackhole"]);
     assert_eq!(blackholes("encryption: preferred"), ["route blackhole 10.244.1.0/24 metric 8400"]);
     let all = ["10.244.0.0/16", "10.244.1.0/24", "10.244.2.0/24"];
@@ -419,19 +423,19 @@ fn without_a_way_packets_that_must_be_encrypted_are_dropped() {
 }
 
 #[test]
-fn a_peer_that_cannot_encrypt_is_reached_as_before_unless_encryption_is_required() {
+fn peer_without_encryption_keeps_its_path_unless_encryption_is_required() {
     let old = node(2, &["172.30.0.2/16"]);
     let path = |encryption: &str| {
         let spec = format!("paths: [direct, vxlan], encryption: {encryption}");
         let mut world = world(&["172.30.0.1/16"], &spec, std::slice::from_ref(&old));
-        world.apply(Update::Sleeve(Some(END))).unwrap();
+        world.apply(Update::Sleeve(Some(SLEEVE))).unwrap();
         peer(&world, "n2").0
     };
     assert_eq!([path("preferred"), path("required")], [Some("direct".into()), Some("vxlan".into())]);
 }
 
 #[test]
-fn the_sleeve_knows_where_peers_are_and_what_they_have() {
+fn sleeve_setup_lists_peer_addresses_keys_and_blocks() {
     let setup = |world: &World| serde_json::to_value(query::sleeve_setup(world)).unwrap();
     let key = "07".repeat(32);
     let of_peer = |address: &str, is_behind_nat: bool, ipsec_from: Option<&str>| {
@@ -449,21 +453,22 @@ fn the_sleeve_knows_where_peers_are_and_what_they_have() {
     assert_eq!(setup(&with_sleeve(encrypted))["peers"][id(2).to_string()], by_ipsec);
 
     let public_addresses = vec!["203.0.113.2".parse().unwrap()];
-    let behind_nat = Node { sleeve: Some(END), public_addresses, ..node(2, &["172.30.0.2/16"]) };
+    let behind_nat = Node { sleeve: Some(SLEEVE), public_addresses, ..node(2, &["172.30.0.2/16"]) };
     world = with_sleeve(encrypted);
     world.apply(Update::Node(id(2), Some(behind_nat))).unwrap();
     assert_eq!(setup(&world)["peers"][id(2).to_string()], of_peer("203.0.113.2:8473", true, None));
 }
 
-/// A node that has learned at most one route, sees the same wrong with each path, and may lack the session with a router.
+/// Stub routing state: an optional learned route, an optional error that applies to every path, and an optional router
+/// whose BGP session is down.
 #[derive(Clone, Copy, Default)]
-struct FixedWays {
+struct StubRoutes {
     learned: Option<&'static str>,
     error: Option<&'static str>,
     router: Option<&'static str>,
 }
 
-impl Ways for FixedWays {
+impl Ways for StubRoutes {
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow> {
         let dst: Cidr = self.learned?.parse().unwrap();
         dst.contains(to).then(|| RouteRow {
@@ -487,13 +492,13 @@ impl Ways for FixedWays {
 }
 
 #[test]
-fn an_explanation_says_how_packets_go_and_where_they_are_lost() {
-    let explain = |world: &World, [from, to]: [&str; 2], ways: FixedWays| -> Explanation {
+fn explain_reports_path_and_connectivity_problems() {
+    let explain = |world: &World, [from, to]: [&str; 2], ways: StubRoutes| -> Explanation {
         let party = |text: &str| Party::Address(text.parse().unwrap());
         let (source, destination, protocol) = (party(from), party(to), ProtocolNumber(6));
         let (port, family, source_port, icmp, http) = (80, None, None, None, None);
-        let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
-        query::explain(world, &asked, &ways).unwrap()
+        let input = Explain { source, destination, port, protocol, family, source_port, icmp, http };
+        query::explain(world, &input, &ways).unwrap()
     };
     let (own, peers) = (["172.30.0.1/16"], [node(2, &["172.30.0.2/16"])]);
     let mut calico = world(&own, "preset: calico, pools: [{cidr: 10.244.0.0/16, blockSize: 24}]", &peers);
@@ -511,40 +516,40 @@ fn an_explanation_says_how_packets_go_and_where_they_are_lost() {
     };
     let key = AttachmentKey { container: "p2".parse().unwrap(), interface: "eth0".parse().unwrap() };
     calico.apply(Update::Endpoint(id(2), key, Some(published))).unwrap();
-    let learned = FixedWays { learned: Some("10.244.2.0/24"), ..FixedWays::default() };
+    let learned = StubRoutes { learned: Some("10.244.2.0/24"), ..StubRoutes::default() };
     let fine = explain(&calico, to_pod, learned);
     assert_eq!((fine.path, fine.mtu, fine.problem), (Some(Path::Direct), Some(1500), None));
     assert_eq!(fine.route.unwrap().dst.to_string(), "10.244.2.0/24");
 
-    let dead = explain(&calico, to_pod, FixedWays { error: Some("no answer"), ..learned });
+    let dead = explain(&calico, to_pod, StubRoutes { error: Some("no answer"), ..learned });
     assert_eq!(dead.problem.as_deref(), Some("node n2: no answer"));
-    let unknown = explain(&calico, to_pod, FixedWays::default()).problem.unwrap();
+    let unknown = explain(&calico, to_pod, StubRoutes::default()).problem.unwrap();
     assert!(unknown.starts_with("no learned route leads to block 10.244.2.0/24 of node n2"), "{unknown}");
     let no_mesh = "{apiVersion: projectcalico.org/v3, kind: BGPConfiguration, metadata: {name: default}, \
                    spec: {nodeToNodeMeshEnabled: false}}";
     calico.apply(Update::from_object(parse("test", no_mesh).unwrap().remove(0)).unwrap()).unwrap();
-    let apart = explain(&calico, to_pod, FixedWays::default()).problem.unwrap();
+    let apart = explain(&calico, to_pod, StubRoutes::default()).problem.unwrap();
     assert!(apart.starts_with("no BGP session with n2: the mesh between nodes is off"), "{apart}");
 
     let ways =
-        FixedWays { learned: Some("198.51.100.0/24"), error: Some("no answer"), router: Some("172.30.0.4") };
+        StubRoutes { learned: Some("198.51.100.0/24"), error: Some("no answer"), router: Some("172.30.0.4") };
     let outside = explain(&calico, ["10.244.1.5", "198.51.100.7"], ways);
     assert_eq!((outside.path, outside.mtu, outside.problem), (None, Some(1500), None));
     assert!(outside.route.is_some() && outside.hint.is_none());
     let unknown = explain(&calico, ["10.244.1.5", "198.18.3.1"], ways);
     assert!(unknown.hint.unwrap().contains("the BGP session with 172.30.0.4 is down"));
-    // Of another node, of this one, and of none.
+    // Unused addresses in a peer's block, in a local block, and outside any block.
     for address in ["10.244.2.6", "10.244.1.6", "10.244.7.1"] {
         let unused = explain(&calico, ["10.244.1.5", address], ways).problem;
         assert_eq!(unused, Some(format!("no pod has {address}, which is in a pool of network default")));
     }
     let elsewhere = explain(&calico, ["10.244.2.5", "10.244.1.5"], learned);
     assert_eq!((elsewhere.mtu, elsewhere.route, elsewhere.problem), (None, None, None));
-    let silent = FixedWays { error: Some("no answer"), ..learned };
+    let silent = StubRoutes { error: Some("no answer"), ..learned };
     let unanswered = explain(&calico, ["10.244.2.5", "10.244.1.5"], silent);
     assert_eq!(unanswered.problem.as_deref(), Some("node n2: no answer"));
 
     let flannel = world(&own, "pools: [{cidr: 10.244.0.0/16}]", &peers);
-    let by_tunnel = explain(&flannel, to_pod, FixedWays::default());
+    let by_tunnel = explain(&flannel, to_pod, StubRoutes::default());
     assert_eq!((by_tunnel.path, by_tunnel.route, by_tunnel.problem), (Some(Path::Vxlan), None, None));
 }

@@ -1,4 +1,5 @@
-//! Stories of one Ethernet segment over all nodes: who is found where, by which path, and what moves along with a pod.
+//! Tests for segments. A segment is a network whose pods share one Ethernet segment across all nodes, so a pod can move
+//! to another node and keep its IP and MAC addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +19,7 @@ use tartan_objects::network::Network;
 use tartan_objects::object::{Object, parse};
 use tartan_paths::PathState;
 
-const END: SleeveEnd = SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) };
+const SLEEVE: SleeveEnd = SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) };
 const WEB: Mac = Mac::from_bytes([2, 0, 0, 0, 0, 5]);
 
 fn id(n: u8) -> NodeId {
@@ -33,7 +34,7 @@ fn node(n: u8) -> Node {
         public_addresses: Vec::new(),
         mtu: 1500.try_into().unwrap(),
         labels: BTreeMap::new(),
-        sleeve: Some(END),
+        sleeve: Some(SLEEVE),
         unreachable: Some(Vec::new()),
         knows: 0,
     }
@@ -47,7 +48,7 @@ fn network(name: &str, spec: &str) -> Network {
     object.resolve().unwrap()
 }
 
-/// n1 with n2 and others, each with a block of its own: 10.32.N.0/24.
+/// Returns the World of n1 in a cluster of `nodes` nodes. Each node N owns the block 10.32.N.0/24.
 fn world(nodes: u8, spec: &str) -> World {
     let mut world = World::new(id(1), "n1".parse().unwrap());
     let uplink = Uplink {
@@ -61,19 +62,19 @@ fn world(nodes: u8, spec: &str) -> World {
         preferred: None,
     };
     let network = network("default", &format!("preset: weave{spec}"));
-    let mut facts = vec![
+    let mut updates = vec![
         Update::Uplink(Ok(uplink)),
-        Update::Sleeve(Some(END)),
+        Update::Sleeve(Some(SLEEVE)),
         Update::LendsAddresses,
         Update::Network(network.name.clone(), Some(network.clone())),
     ];
     for n in 1..=nodes {
-        facts.push(Update::Node(id(n), Some(node(n))));
+        updates.push(Update::Node(id(n), Some(node(n))));
         let block = format!("10.32.{n}.0/24").parse().unwrap();
-        facts.push(Update::Block(network.name.clone(), block, Some(id(n))));
+        updates.push(Update::Block(network.name.clone(), block, Some(id(n))));
     }
-    facts.push(Update::InSync);
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+    updates.push(Update::InSync);
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world
 }
 
@@ -81,9 +82,9 @@ fn key(pod: &str) -> AttachmentKey {
     AttachmentKey { container: pod.parse().unwrap(), interface: "eth0".parse().unwrap() }
 }
 
-/// What a node says of a pod: its address, its MAC address, and since when it has them.
-fn publish(world: &mut World, n: u8, pod: &str, said: (&str, Mac, u64)) -> BTreeSet<Scope> {
-    let (address, mac, since_ms) = said;
+/// Publishes a pod on node `n` with its IP address, MAC address and attach time. Returns the dirty scopes.
+fn publish(world: &mut World, n: u8, pod: &str, entry: (&str, Mac, u64)) -> BTreeSet<Scope> {
+    let (address, mac, since_ms) = entry;
     let published = PublishedEndpoint {
         pod: format!("default/{pod}").parse().unwrap(),
         network: "default".parse().unwrap(),
@@ -119,11 +120,11 @@ fn attach(world: &mut World, pod: &str, ips: &[&str]) -> Result<(), Refused> {
     world.apply(Update::Attach(attach)).map(drop)
 }
 
-/// The wanted rows of these tables, as text.
-fn rows(world: &World, tables: &[&str]) -> Vec<String> {
+/// Returns the desired rows, as text, that start with one of the prefixes.
+fn rows(world: &World, prefixes: &[&str]) -> Vec<String> {
     let (rows, _) = query::desired_state(world);
     let texts = rows.iter().map(ToString::to_string);
-    texts.filter(|text| tables.iter().any(|table| text.starts_with(table))).collect()
+    texts.filter(|text| prefixes.iter().any(|table| text.starts_with(table))).collect()
 }
 
 fn set_fault(world: &mut World, n: u8, path: Path) {
@@ -131,7 +132,7 @@ fn set_fault(world: &mut World, n: u8, path: Path) {
     world.apply(Update::PathState(id(n), path, state)).unwrap();
 }
 
-/// The path to n2.
+/// Returns the selected path to n2.
 fn path(world: &World) -> Option<Path> {
     let rows = query::report_peers(world, |_| None, |_| Probed::default());
     rows.into_iter().find(|row| row.node.as_str() == "n2").unwrap().path
@@ -142,7 +143,7 @@ fn sleeve_peer(world: &World) -> SleevePeer {
 }
 
 #[test]
-fn pods_of_all_nodes_are_behind_ports_of_one_bridge() {
+fn remote_pods_are_reached_through_bridge_ports() {
     let mut world = world(2, "");
     publish(&mut world, 2, "web", ("10.32.2.5", WEB, 1));
     assert_eq!(
@@ -188,20 +189,20 @@ fn pods_of_all_nodes_are_behind_ports_of_one_bridge() {
 }
 
 #[test]
-fn a_pod_has_the_network_of_all_nodes() {
+fn pod_subnet_covers_whole_segment() {
     let mut world = world(1, ", pools: [{cidr: 10.32.0.0/12}, {cidr: \"fd00:32::/48\"}]");
     let block = "fd00:32:0:1::/64".parse().unwrap();
     world.apply(Update::Block("default".parse().unwrap(), block, Some(id(1)))).unwrap();
     attach(&mut world, "web", &["10.32.1.7", "fd00:32:0:1::7"]).unwrap();
     let Some(Choice::Endpoint(choice)) = world.decide(&Scope::Endpoint(key("web"))).choice else { panic!() };
-    let told = added(&choice);
-    let ips: Vec<_> = told.ips.iter().map(|ip| format!("{} {}", ip.address, ip.gateway)).collect();
+    let reported = added(&choice);
+    let ips: Vec<_> = reported.ips.iter().map(|ip| format!("{} {}", ip.address, ip.gateway)).collect();
     assert_eq!(ips, ["10.32.1.7/12 10.32.0.1", "fd00:32:0:1::7/48 fe80::1"]);
     assert_eq!(choice.gateway_mac, Mac::GATEWAY);
 }
 
 #[test]
-fn frames_take_the_sleeve_while_vxlan_loses_them_and_then_other_nodes() {
+fn frames_fall_back_from_vxlan_to_sleeve_to_relay() {
     let mut world = world(2, "");
     publish(&mut world, 2, "web", ("10.32.2.5", WEB, 1));
     let known = sleeve_peer(&world);
@@ -221,10 +222,10 @@ fn frames_take_the_sleeve_while_vxlan_loses_them_and_then_other_nodes() {
     );
     [Path::Sleeve, Path::Relay].into_iter().for_each(|path| set_fault(&mut world, 2, path));
     assert_eq!(world.peers.unreachable(), [id(2)]);
-    assert_eq!(path(&world), Some(Path::Vxlan), "the best of those that are lost");
-    let learned = world.apply(Update::Node(id(3), Some(node(3)))).unwrap();
-    assert!(learned.dirty.contains(&Scope::Peer(id(2))));
-    // The sleeve has found a way. There may be two nodes on it, so the third one need not reach the peer itself.
+    assert_eq!(path(&world), Some(Path::Vxlan), "the preferred path is used if all fail");
+    let effects = world.apply(Update::Node(id(3), Some(node(3)))).unwrap();
+    assert!(effects.dirty.contains(&Scope::Peer(id(2))));
+    // The tunnel has found a relay path. Such a path can have two relays, so n3 does not need to reach n2 directly.
     world.apply(Update::PathState(id(2), Path::Relay, PathState::default())).unwrap();
     for unreachable in [Some(Vec::new()), Some(vec![id(2)])] {
         world.apply(Update::Node(id(3), Some(Node { unreachable, ..node(3) }))).unwrap();
@@ -234,20 +235,20 @@ fn frames_take_the_sleeve_while_vxlan_loses_them_and_then_other_nodes() {
 }
 
 #[test]
-fn the_others_are_told_whom_this_node_does_not_reach() {
+fn node_publishes_its_unreachable_peers() {
     let mut world = world(3, "");
     set_fault(&mut world, 3, Path::Sleeve);
     let published = |world: &World| world.decide(&Scope::Node).publish.unwrap().unreachable;
     assert_eq!(published(&world), Some(Vec::new()));
-    let learned = world.apply(Update::Unreachable(world.peers.unreachable())).unwrap();
-    assert!(learned.dirty.contains(&Scope::Node));
+    let effects = world.apply(Update::Unreachable(world.peers.unreachable())).unwrap();
+    assert!(effects.dirty.contains(&Scope::Node));
     assert_eq!(published(&world), Some(vec![id(3)]));
     world.apply(Update::Sleeve(None)).unwrap();
     assert_eq!(published(&world), None);
 }
 
 #[test]
-fn a_pod_is_where_it_was_added_last() {
+fn most_recent_attach_determines_pod_location() {
     let mut world = world(3, "");
     let at = |world: &World| rows(world, &["fdb 02:00:00:00:00:05", "neighbor 10.32.2.5"]);
     publish(&mut world, 2, "web", ("10.32.2.5", WEB, 5));
@@ -259,14 +260,14 @@ fn a_pod_is_where_it_was_added_last() {
     };
     assert_eq!(at(&world), behind(2));
     publish(&mut world, 3, "web", ("10.32.2.5", WEB, 4));
-    assert_eq!(at(&world), behind(2), "n3 was there before");
+    assert_eq!(at(&world), behind(2), "n3's entry is older");
     let dirty = publish(&mut world, 3, "web", ("10.32.2.5", WEB, 6));
     assert!([2, 3].iter().all(|n| dirty.contains(&Scope::Peer(id(*n)))), "{dirty:?}");
     assert_eq!(at(&world), behind(3));
     let remote: Vec<NodeId> =
         world.workloads.remote_endpoints(&world.networks, &world.ipam).map(|remote| remote.node).collect();
-    assert_eq!(remote, [id(3)], "policies see it there, although the block is n2's");
-    // Its clock may be behind.
+    assert_eq!(remote, [id(3)], "policies locate the pod on n3, although n2 owns the block");
+    // This node's clock may be slow, so a new local pod gets a later timestamp than any conflicting remote entry.
     attach(&mut world, "other", &["10.32.1.9"]).unwrap();
     let since_ms = world.workloads.endpoint(&key("other")).unwrap().endpoint.since_ms;
     assert_eq!(since_ms, 1000);
@@ -277,7 +278,7 @@ fn a_pod_is_where_it_was_added_last() {
 }
 
 #[test]
-fn nobody_takes_an_address_from_a_pod_of_this_node_and_both_are_named() {
+fn remote_pod_cannot_take_local_address_and_conflict_is_reported() {
     let mut world = world(2, "");
     attach(&mut world, "web", &["10.32.1.7"]).unwrap();
     let dirty = publish(&mut world, 2, "db", ("10.32.1.7", Mac::from_bytes([2, 0, 0, 0, 0, 6]), 9000));
@@ -288,7 +289,7 @@ fn nobody_takes_an_address_from_a_pod_of_this_node_and_both_are_named() {
     let conditions: Vec<_> = conditions.iter().map(|it| (it.code(), it.to_string())).collect();
     let text = "10.32.1.7 is used by default/web on n1 and default/db on n2; delete one of the pods";
     assert_eq!(conditions, [("AddressInUseTwice", text.to_owned())]);
-    // Gateways and nodes have theirs whatever anybody says.
+    // A published endpoint cannot take over the gateway's IP or MAC address either.
     publish(&mut world, 2, "gateway", ("10.32.0.1", Mac::GATEWAY, 9000));
     assert_eq!(rows(&world, &["neighbor 10.32.0.1", "portmac 02:74"]), [""; 0]);
 }
@@ -308,11 +309,11 @@ fn loan(address: &str) -> Loan {
 }
 
 #[test]
-fn a_pod_brings_its_address_to_another_node() {
+fn moved_pod_borrows_its_address_from_block_owner() {
     let mut world = world(2, "");
-    let (asked, loan) = (request("10.32.2.5"), loan("10.32.2.5"));
+    let (wanted, loan) = (request("10.32.2.5"), loan("10.32.2.5"));
     let loans = |world: &World| world.decide(&Scope::Network("default".parse().unwrap())).loans;
-    let refused = query::admits_pod(&world, &asked).unwrap_err();
+    let refused = query::admits_pod(&world, &wanted).unwrap_err();
     assert!(refused.is_temporary());
     assert_eq!(
         refused.to_string(),
@@ -320,25 +321,25 @@ fn a_pod_brings_its_address_to_another_node() {
     );
     assert_eq!(attach(&mut world, "web", &["10.32.2.5"]), Err(refused));
     assert!(loans(&world).is_empty());
-    world.apply(Update::Waiting([asked.clone()].into())).unwrap();
+    world.apply(Update::Waiting([wanted.clone()].into())).unwrap();
     assert_eq!(loans(&world), std::slice::from_ref(&loan));
     assert!(world.decide(&Scope::Network("default".parse().unwrap())).claims.is_empty());
     world.apply(Update::Borrowed(loan.clone())).unwrap();
-    assert_eq!((loans(&world), query::admits_pod(&world, &asked)), (vec![], Ok(())));
+    assert_eq!((loans(&world), query::admits_pod(&world, &wanted)), (vec![], Ok(())));
     attach(&mut world, "web", &["10.32.2.5"]).unwrap();
     let addresses: Vec<IpAddr> =
         world.workloads.endpoints().flat_map(|it| it.endpoint.addresses.clone()).collect();
     assert_eq!(addresses, [loan.address]);
-    // It counts for one pod, and only as long as one waits.
+    // A loan is valid for one attach, and only while a pod is waiting for the address.
     world.apply(Update::Shut(key("web"))).unwrap();
     assert_eq!(loans(&world), std::slice::from_ref(&loan));
     world.apply(Update::Borrowed(loan.clone())).unwrap();
     world.apply(Update::Waiting(BTreeSet::new())).unwrap();
-    assert!(matches!(query::admits_pod(&world, &asked), Err(Refused::NotLent { .. })));
+    assert!(matches!(query::admits_pod(&world, &wanted), Err(Refused::NotLent { .. })));
 }
 
 #[test]
-fn docker_reserves_an_address_that_another_node_lends() {
+fn docker_can_reserve_borrowed_address() {
     let mut world = world(2, "");
     let loan = loan("10.32.2.5");
     let wanted = Reservation { pool: "10.32.0.0/12".parse().unwrap(), address: Some(loan.address) };
@@ -351,7 +352,7 @@ fn docker_reserves_an_address_that_another_node_lends() {
 }
 
 #[test]
-fn an_address_is_lent_if_nobody_has_it() {
+fn only_free_local_addresses_are_lent() {
     let mut world = world(2, "");
     attach(&mut world, "web", &["10.32.1.7"]).unwrap();
     let is_lent = |world: &mut World, address: &str| {
@@ -362,14 +363,15 @@ fn an_address_is_lent_if_nobody_has_it() {
     assert_eq!(answers, [false, true, false, false], "in use, free, the node's own, another node's");
     assert!(matches!(attach(&mut world, "db", &["10.32.1.8"]), Err(Refused::NotFree(_))));
     let refused = query::admits_pod(&world, &request("10.32.1.8")).unwrap_err();
-    assert!(refused.is_temporary(), "the pod may be on its way home: {refused}");
+    assert!(refused.is_temporary(), "the pod may be moving back to this node: {refused}");
     world.apply(Update::Unlend(loan("10.32.1.8"))).unwrap();
     assert_eq!(query::admits_pod(&world, &request("10.32.1.8")), Ok(()));
     attach(&mut world, "db", &["10.32.1.8"]).unwrap();
 }
 
+/// Masquerading makes the remote pod's replies return through the node at which the connection entered.
 #[test]
-fn who_comes_from_outside_gets_the_answer_by_the_same_node() {
+fn external_traffic_to_remote_pods_is_masqueraded() {
     let mut world = world(2, "");
     let egress = |world: &World| {
         let Some(Choice::Node(choice)) = world.decide(&Scope::Node).choice else { panic!() };
@@ -377,29 +379,32 @@ fn who_comes_from_outside_gets_the_answer_by_the_same_node() {
     };
     let out = egress(&world);
     world.apply(Update::Lend(loan("10.32.1.8"))).unwrap();
-    assert_eq!(egress(&world), out, "there may be thousands of pods that have moved");
+    assert_eq!(egress(&world), out, "the rules must not grow with the number of moved pods");
     world.apply(Update::Waiting([request("10.32.2.6")].into())).unwrap();
     world.apply(Update::Borrowed(loan("10.32.2.6"))).unwrap();
     for (pod, address) in [("web", "10.32.1.7"), ("guest", "10.32.2.6")] {
         attach(&mut world, pod, &[address]).unwrap();
     }
     let local = rows(&world, &["element inet local_"]);
-    let takes_own = |from: &str, to: &str| {
+    let is_masqueraded = |from: &str, to: &str| {
         let is_local = local.contains(&format!("element inet local_ipv4 {to}"));
         let (from, to): (IpAddr, IpAddr) = (from.parse().unwrap(), to.parse().unwrap());
         let has = |pairs: &[(Cidr, Cidr)]| pairs.iter().any(|(a, b)| a.contains(from) && b.contains(to));
         has(&out.masquerade) && !has(&out.no_masquerade) && !is_local
     };
-    assert!(takes_own("192.0.2.9", "10.32.2.5") && takes_own("192.0.2.9", "10.32.1.8"));
+    assert!(is_masqueraded("192.0.2.9", "10.32.2.5") && is_masqueraded("192.0.2.9", "10.32.1.8"));
     for pod in ["10.32.1.7", "10.32.2.6"] {
-        assert!(!takes_own("192.0.2.9", pod), "a pod here sees who calls, wherever its address is from");
+        assert!(
+            !is_masqueraded("192.0.2.9", pod),
+            "a local pod sees the client's address, even if its own is borrowed"
+        );
     }
-    assert!(!takes_own("10.32.1.7", "10.32.2.5"));
-    assert!(takes_own("10.32.1.7", "192.0.2.9"), "as in every network");
+    assert!(!is_masqueraded("10.32.1.7", "10.32.2.5"));
+    assert!(is_masqueraded("10.32.1.7", "192.0.2.9"), "outbound traffic is masqueraded as usual");
 }
 
 #[test]
-fn open_vswitch_sends_to_whom_the_kernel_would() {
+fn open_vswitch_gets_same_destinations_as_kernel_vxlan() {
     let mut world = world(3, ", paths: [vxlan, sleeve], vxlan: {driver: openvswitch}");
     publish(&mut world, 2, "web", ("10.32.2.5", WEB, 1));
     publish(&mut world, 3, "db", ("10.32.3.5", Mac::from_bytes([2, 0, 0, 0, 0, 6]), 1));
@@ -416,7 +421,7 @@ fn open_vswitch_sends_to_whom_the_kernel_would() {
 }
 
 #[test]
-fn there_is_one_segment_and_each_port_has_one_driver() {
+fn conflicting_segment_settings_are_rejected() {
     let world = world(1, "");
     let conflict = |spec: &str| {
         let other = network("other", &format!("pools: [{{cidr: 10.90.0.0/16}}], {spec}"));

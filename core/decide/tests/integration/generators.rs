@@ -1,4 +1,6 @@
-//! Facts by chance: few nodes, networks, blocks and pods, so that they meet.
+//! Shared test fixtures, and proptest strategies that generate random updates.
+//!
+//! The strategies use only a few nodes, networks, blocks and pods, so that updates often affect the same object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,6 +24,7 @@ use tartan_objects::network::{ClusterNetwork, Network, Transport, VxlanDriver};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, parse};
 use tartan_paths::PathState;
 
+/// The number of the local node, `n1`.
 pub(crate) const THIS: u8 = 1;
 
 pub(crate) fn id(n: u8) -> NodeId {
@@ -51,13 +54,13 @@ pub(crate) fn node(n: u8, families: &[u8]) -> Node {
     }
 }
 
-/// An end of the sleeve, with or without a key to encrypt by.
+/// Returns a node's settings for the sleeve (the agent's userspace UDP tunnel), with or without an encryption key.
 fn sleeve(has_key: bool) -> SleeveEnd {
     SleeveEnd { port: SleeveEnd::PORT, key: has_key.then_some(PublicKey::from_bytes([7; 32])) }
 }
 
-/// What probes, the sleeve and handshakes tell of the ways to other nodes.
-fn paths() -> impl Strategy<Value = Update> {
+/// Generates updates that affect the paths to other nodes: probe results, encryption state and tunnel settings.
+fn path_updates() -> impl Strategy<Value = Update> {
     let path = prop_oneof![Just(Path::Direct), Just(Path::Vxlan), Just(Path::Sleeve), Just(Path::Relay)];
     let fault = prop_oneof![Just(PathFault::NoAnswer), Just(PathFault::LargePacketsLost)];
     let state = (prop::option::of(fault), prop::option::of(Just(Mtu::IPV6_MIN)));
@@ -74,9 +77,9 @@ fn paths() -> impl Strategy<Value = Update> {
         Update::Seal(id(n), seal)
     });
     let own = prop::option::of(any::<bool>()).prop_map(|end| Update::Sleeve(end.map(sleeve)));
-    let transport = (0usize..2, any::<bool>()).prop_map(|(at, is)| {
+    let transport = (0usize..2, any::<bool>()).prop_map(|(at, is_set)| {
         let paths = Some(vec![Path::Vxlan, Path::Sleeve]);
-        Update::Transport(name(at), is.then_some(Transport { paths, ..Transport::default() }))
+        Update::Transport(name(at), is_set.then_some(Transport { paths, ..Transport::default() }))
     });
     let unreachable = prop::collection::vec((2u8..5).prop_map(id), 0..2).prop_map(Update::Unreachable);
     prop_oneof![3 => state, 2 => seal, 2 => own, 1 => transport, 1 => unreachable]
@@ -95,16 +98,20 @@ pub(crate) fn uplink(families: &[u8], mtu: u32) -> Uplink {
     }
 }
 
-/// The same on the other link, or behind a NAT that others are behind, too.
-pub(crate) fn placed(node: Node, place: u8) -> Node {
-    match place {
-        0 => Node { addresses: node.addresses.iter().map(|address| elsewhere(*address)).collect(), ..node },
+/// Varies a node's location: 0 moves it to another subnet, 1 puts it behind a NAT that other nodes share, and any other
+/// value leaves it unchanged.
+pub(crate) fn with_location(node: Node, location: u8) -> Node {
+    match location {
+        0 => Node {
+            addresses: node.addresses.iter().map(|address| in_other_subnet(*address)).collect(),
+            ..node
+        },
         1 => Node { public_addresses: vec!["203.0.113.1".parse().unwrap()], ..node },
         _ => node,
     }
 }
 
-pub(crate) fn elsewhere(address: InterfaceAddress) -> InterfaceAddress {
+pub(crate) fn in_other_subnet(address: InterfaceAddress) -> InterfaceAddress {
     let text = address.to_string();
     text.replace("172.30.0.", "172.29.0.").replace("fd00:30::", "fd00:29::").parse().unwrap()
 }
@@ -135,12 +142,13 @@ pub(crate) fn key(n: u8) -> AttachmentKey {
     AttachmentKey { container: format!("c{n}").parse().unwrap(), interface: "eth0".parse().unwrap() }
 }
 
-/// Two pods may want the same one.
+/// Returns a mapping from TCP port `8000 + n` on the node to port 80. Two pods may request the same host port.
 fn host_port(n: u8) -> HostPort {
     let port = |number| Port::new(number).unwrap();
     HostPort { protocol: Protocol::Tcp, port: port(8000 + u16::from(n)), address: None, to: port(80) }
 }
 
+/// Returns a request to attach pod `n`. `link` numbers the host-side interface and also selects the optional settings.
 pub(crate) fn attach(n: u8, network: usize, link: u32) -> Update {
     Update::Attach(Attach {
         key: key(n),
@@ -171,7 +179,7 @@ pub(crate) fn attach(n: u8, network: usize, link: u32) -> Update {
     })
 }
 
-/// Most pods are CNI's.
+/// Returns Docker or podman container details for some values of `link`. Most values give `None`, which is a CNI pod.
 fn container(link: u32) -> Option<Container> {
     let runtime = match link % 7 {
         0 => Runtime::Docker,
@@ -181,29 +189,29 @@ fn container(link: u32) -> Option<Container> {
     Some(Container { runtime, names: vec!["db".parse().unwrap()], awaits_labels: link.is_multiple_of(2) })
 }
 
-/// What runtimes tell of containers after they were added.
-fn described() -> impl Strategy<Value = Update> {
+/// Generates the details that Docker and podman report about a container after it was added.
+fn container_updates() -> impl Strategy<Value = Update> {
     (0u8..6, 0u8..3).prop_map(|(n, kind)| {
         if kind == 0 {
             let place = NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 99 };
             return Update::Entered(key(n), place, "eth1".parse().unwrap());
         }
-        let about = Description {
+        let description = Description {
             pod: format!("default/p{kind}").parse().unwrap(),
             labels: [("app".into(), format!("a{kind}"))].into(),
             names: Vec::new(),
         };
-        Update::Described(key(n), about)
+        Update::Described(key(n), description)
     })
 }
 
-/// A pod's MAC address, wherever it is.
+/// Returns the MAC address of pod `n`, which is the same on every node.
 fn mac(n: u8) -> Mac {
     Mac::local([0, 0, 0, 0, 0, n])
 }
 
-/// An address of which others may have asked for, too.
-fn loans() -> impl Strategy<Value = Update> {
+/// Generates updates for lending addresses between nodes. Pods may request the same addresses.
+fn loan_updates() -> impl Strategy<Value = Update> {
     (0u8..4, 0usize..2, 0u8..4, 2u128..4).prop_map(|(kind, at, n, position)| {
         let loan = Loan { network: name(at), address: block(at, 4, n).nth(position).unwrap() };
         match kind {
@@ -215,33 +223,34 @@ fn loans() -> impl Strategy<Value = Update> {
     })
 }
 
-/// A pod that waits, maybe for the address that it asks for.
-pub(crate) fn request(n: u8, network: usize, asked: Option<u8>) -> AddressRequest {
+/// Returns the address request of a waiting pod. If `requested_block` is set, the pod wants a specific address in it.
+pub(crate) fn request(n: u8, network: usize, requested_block: Option<u8>) -> AddressRequest {
     AddressRequest {
         pod: format!("default/p{n}").parse().unwrap(),
         uid: None,
         network: name(network),
-        ips: asked.and_then(|n| block(network, 4, n).nth(2)).into_iter().collect(),
+        ips: requested_block.and_then(|n| block(network, 4, n).nth(2)).into_iter().collect(),
         only_ips: false,
     }
 }
 
-pub(crate) fn networks(at: usize, pools: u8, attachment: &str) -> Network {
+/// Returns network number `at` (blue or red). `pools` selects one of six pool layouts.
+pub(crate) fn sample_network(at: usize, pools: u8, attachment: &str) -> Network {
     let v4 = format!("{{cidr: 10.{}.0.0/16, blockSize: 29}}", 10 + at);
     let v6 = format!("{{cidr: \"fd00:{}::/48\", blockSize: 64}}", 10 + at);
     let pools = match pools {
         0 => v4,
         1 => v6,
         2 => format!("{v4}, {v6}"),
-        // Where the other network may have been.
+        // Always uses blue's range, so the two networks can conflict.
         3 => "{cidr: 10.10.0.0/16, blockSize: 29}".into(),
-        // Bounds, a block for this node outside them, and one within them for another.
+        // Limits the range of blocks, and reserves blocks both outside the limits (for n1) and inside (for n1 and n2).
         4 => format!(
             "{{cidr: 10.{0}.0.0/16, blockSize: 29, firstBlock: 10.{0}.2.0/29, lastBlock: 10.{0}.3.0/29, reservations: \
              [{{node: n1, block: 10.{0}.1.0/29}}, {{node: n2, block: 10.{0}.2.0/29}}, {{node: n1, block: 10.{0}.2.8/29}}]}}",
             10 + at
         ),
-        // Meets the underlay.
+        // Overlaps the nodes' underlay subnet.
         _ => "{cidr: 172.16.0.0/12, blockSize: 24}".into(),
     };
     let mut network = network(["blue", "red"][at], &pools, 1 + at as u32, attachment);
@@ -256,25 +265,26 @@ pub(crate) fn networks(at: usize, pools: u8, attachment: &str) -> Network {
     network
 }
 
-/// What the node's choice says of the way out; None as long as it says nothing.
-pub(crate) fn way_out(world: &World) -> Option<EgressRules> {
+/// Returns the node's egress rules, or `None` if they are not decided yet.
+pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
     match world.decide(&Scope::Node).choice {
         Some(Choice::Node(node)) => node.egress,
         _ => None,
     }
 }
 
-pub(crate) fn has(pairs: &[(Cidr, Cidr)], from: IpAddr, to: IpAddr) -> bool {
+/// Returns true if a (source range, destination range) pair matches the two addresses.
+pub(crate) fn matches_any_pair(pairs: &[(Cidr, Cidr)], from: IpAddr, to: IpAddr) -> bool {
     pairs.iter().any(|(a, b)| a.contains(from) && b.contains(to))
 }
 
-pub(crate) fn share_nothing(pairs: &[(Cidr, Cidr)]) -> bool {
-    let meets =
+pub(crate) fn are_disjoint(pairs: &[(Cidr, Cidr)]) -> bool {
+    let overlap =
         |one: &(Cidr, Cidr), other: &(Cidr, Cidr)| one.0.overlaps(&other.0) && one.1.overlaps(&other.1);
-    pairs.iter().enumerate().all(|(at, one)| !pairs[at + 1..].iter().any(|other| meets(one, other)))
+    pairs.iter().enumerate().all(|(at, one)| !pairs[at + 1..].iter().any(|other| overlap(one, other)))
 }
 
-pub(crate) fn how() -> impl Strategy<Value = &'static str> {
+pub(crate) fn network_settings() -> impl Strategy<Value = &'static str> {
     prop_oneof![
         Just("attachment: routed"),
         Just("attachment: bridge"),
@@ -304,8 +314,8 @@ pub(crate) fn namespace(text: &str) -> NamespaceObject {
     NamespaceObject { labels: labels(text), addresses: None }
 }
 
-/// What people write: there, different, or gone.
-pub(crate) fn objects() -> impl Strategy<Value = Update> {
+/// Generates updates that create, change or delete user-defined objects.
+pub(crate) fn object_updates() -> impl Strategy<Value = Update> {
     let policy = |n: u8| {
         let text = format!(
             "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: p}}, \
@@ -322,14 +332,14 @@ pub(crate) fn objects() -> impl Strategy<Value = Update> {
         Arc::new(parse("test", &text).unwrap().remove(0))
     };
     let pool = |n: u8| {
-        // Where pods of one network may be already, and where those of the other may.
+        // These ranges are also the pools of blue and red, so pods may already have addresses in them.
         let spec = [
             "cidr: 10.10.0.0/16, blockSize: 29, natOutgoing: true, vxlanMode: CrossSubnet",
             "cidr: 10.11.0.0/16, blockSize: 29, disabled: true, vxlanMode: Always",
         ][usize::from(n)];
         Arc::new(calico("IPPool", "p", spec))
     };
-    let pool_for_some = |n: u8| {
+    let restricted_pool = |n: u8| {
         let spec = ["namespaceSelector: app == 'a1'", "assignmentMode: Manual"][usize::from(n)];
         let spec = format!("cidr: 10.11.0.0/16, blockSize: 29, {spec}");
         Arc::new(calico("IPPool", "q", &spec))
@@ -344,31 +354,36 @@ pub(crate) fn objects() -> impl Strategy<Value = Update> {
     };
     let labels = |n: u8| labels(&format!("a{n}"));
     let namespace = |n: u8| namespace(&format!("a{n}"));
-    (0u8..9, prop::option::of(0u8..2)).prop_map(move |(kind, is)| match kind {
-        0 => Update::Policy("default/p".parse().unwrap(), is.map(policy)),
-        1 => Update::Namespace("default".parse().unwrap(), is.map(namespace)),
-        2 => Update::ServiceAccount("default/s".parse().unwrap(), is.map(labels)),
-        3 => Update::Object(ObjectKey::new(ObjectKind::BgpPeer, "p").unwrap(), is.map(peer)),
-        4 => Update::Object(ObjectKey::new(ObjectKind::IpPool, "p").unwrap(), is.map(pool)),
-        5 => Update::Object(ObjectKey::new(ObjectKind::IpReservation, "p").unwrap(), is.map(reservation)),
-        6 => Update::Object(ObjectKey::new(ObjectKind::IpamConfiguration, "default").unwrap(), is.map(rules)),
-        7 => Update::Object(ObjectKey::new(ObjectKind::IpPool, "q").unwrap(), is.map(pool_for_some)),
+    (0u8..9, prop::option::of(0u8..2)).prop_map(move |(kind, variant)| match kind {
+        0 => Update::Policy("default/p".parse().unwrap(), variant.map(policy)),
+        1 => Update::Namespace("default".parse().unwrap(), variant.map(namespace)),
+        2 => Update::ServiceAccount("default/s".parse().unwrap(), variant.map(labels)),
+        3 => Update::Object(ObjectKey::new(ObjectKind::BgpPeer, "p").unwrap(), variant.map(peer)),
+        4 => Update::Object(ObjectKey::new(ObjectKind::IpPool, "p").unwrap(), variant.map(pool)),
+        5 => {
+            Update::Object(ObjectKey::new(ObjectKind::IpReservation, "p").unwrap(), variant.map(reservation))
+        }
+        6 => Update::Object(
+            ObjectKey::new(ObjectKind::IpamConfiguration, "default").unwrap(),
+            variant.map(rules),
+        ),
+        7 => Update::Object(ObjectKey::new(ObjectKind::IpPool, "q").unwrap(), variant.map(restricted_pool)),
         _ => {
-            let asking = || {
+            let annotations = || {
                 let ipv4_pools = Some(vec!["q".to_owned()]);
                 Box::new(AddressAnnotations { ipv4_pools, ..AddressAnnotations::default() })
             };
             let pod = |n: u8| PodObject {
                 labels: Arc::new(labels(n)),
-                addresses: (n == 1).then(asking),
+                addresses: (n == 1).then(annotations),
                 ..PodObject::default()
             };
-            Update::Pod("default/p1".parse().unwrap(), is.map(pod))
+            Update::Pod("default/p1".parse().unwrap(), variant.map(pod))
         }
     })
 }
 
-/// An object of Calico.
+/// Parses a Calico object and gives it the label `is: <name>`.
 fn calico(kind: &str, name: &str, spec: &str) -> Object {
     let text = format!(
         "{{apiVersion: projectcalico.org/v3, kind: {kind}, metadata: {{name: {name}, labels: {{is: {name}}}}}, \
@@ -377,7 +392,7 @@ fn calico(kind: &str, name: &str, spec: &str) -> Object {
     parse("test", &text).unwrap().remove(0)
 }
 
-/// Objects of policies that may be there in two ways, by kind and name. Each has the label `is` with its name.
+/// Calico policy objects as (kind, name, two alternative specs). Each object gets the label `is: <name>`.
 const POLICY_OBJECTS: [(&str, &str, [&str; 2]); 10] = [
     ("GlobalNetworkSet", "s", ["nets: [10.10.0.0/16, 198.51.100.7]", "nets: [198.51.100.0/24]"]),
     ("Tier", "t", ["order: 7, defaultAction: Pass", "order: 2000000"]),
@@ -424,12 +439,12 @@ const POLICY_OBJECTS: [(&str, &str, [&str; 2]); 10] = [
     ("FelixConfiguration", "node.n1", ["failsafeInboundHostPorts: []", "failsafeOutboundHostPorts: []"]),
 ];
 
-/// What policies for nodes and for ranges are made of: there, different, or gone.
-pub(crate) fn policy_objects() -> impl Strategy<Value = Update> {
-    (0..POLICY_OBJECTS.len(), prop::option::of(0usize..2)).prop_map(|(at, is)| {
+/// Generates updates that create, change or delete one of the `POLICY_OBJECTS`.
+pub(crate) fn policy_object_updates() -> impl Strategy<Value = Update> {
+    (0..POLICY_OBJECTS.len(), prop::option::of(0usize..2)).prop_map(|(at, variant)| {
         let (kind, name, specs) = POLICY_OBJECTS[at];
-        let Object::Policy(object) = calico(kind, name, specs[is.unwrap_or_default()]) else { panic!() };
-        Update::PolicyObject(object.kind(), object.name(), is.map(|_| Arc::new(object)))
+        let Object::Policy(object) = calico(kind, name, specs[variant.unwrap_or_default()]) else { panic!() };
+        Update::PolicyObject(object.kind(), object.name(), variant.map(|_| Arc::new(object)))
     })
 }
 
@@ -447,42 +462,42 @@ pub(crate) fn published_endpoint(n: u8, at: usize, address: u8) -> PublishedEndp
     }
 }
 
-/// What nodes say of their pods, true or not.
-pub(crate) fn published() -> impl Strategy<Value = Update> {
+/// Generates the endpoints that nodes publish for their pods, including some with addresses that the node does not own.
+pub(crate) fn endpoint_updates() -> impl Strategy<Value = Update> {
     let since = prop::option::of(0u64..4);
-    (1u8..5, 0u8..6, prop::option::of((0usize..2, 0u8..4, since))).prop_map(|(node, n, is)| {
+    (1u8..5, 0u8..6, prop::option::of((0usize..2, 0u8..4, since))).prop_map(|(node, n, entry)| {
         let endpoint = |(at, address, since): (usize, u8, Option<u64>)| PublishedEndpoint {
             mac: since.map(|_| mac(n)),
             since_ms: since.unwrap_or(0),
             ..published_endpoint(n, at, address)
         };
-        Update::Endpoint(id(node), key(n), is.map(endpoint))
+        Update::Endpoint(id(node), key(n), entry.map(endpoint))
     })
 }
 
-pub(crate) fn fact() -> impl Strategy<Value = Update> {
+pub(crate) fn any_update() -> impl Strategy<Value = Update> {
     prop_oneof![
         1 => Just(Update::Uplink(Err(NoUplink::DefaultRoute))),
         3 => (families(), prop_oneof![Just(1500u32), Just(9000)]).prop_map(|(f, m)| Update::Uplink(Ok(uplink(&f, m)))),
-        3 => (2u8..5, families(), 0u8..5).prop_map(|(n, f, place)| Update::Node(id(n), Some(placed(node(n, &f), place)))),
+        3 => (2u8..5, families(), 0u8..5).prop_map(|(n, f, location)| Update::Node(id(n), Some(with_location(node(n, &f), location)))),
         1 => (2u8..5).prop_map(|n| Update::Node(id(n), None)),
-        4 => (0usize..2, 0u8..6, how())
-            .prop_map(|(at, pools, how)| Update::Network(name(at), Some(networks(at, pools, how)))),
+        4 => (0usize..2, 0u8..6, network_settings())
+            .prop_map(|(at, pools, settings)| Update::Network(name(at), Some(sample_network(at, pools, settings)))),
         1 => (0usize..2).prop_map(|at| Update::Network(name(at), None)),
         6 => (0usize..2, prop_oneof![Just(4u8), Just(6)], 0u8..4, 1u8..5)
             .prop_map(|(at, f, n, owner)| Update::Block(name(at), block(at, f, n), Some(id(owner)))),
-        // A store in which two networks hold one range, as it may be after a race.
+        // Two networks hold the same block, which can happen in the store after a race.
         2 => (0u8..4, 1u8..3).prop_map(|(n, owner)| Update::Block(name(1), block(0, 4, n), Some(id(owner)))),
         1 => (0usize..2, prop_oneof![Just(4u8), Just(6)], 0u8..4)
             .prop_map(|(at, f, n)| Update::Block(name(at), block(at, f, n), None)),
         1 => (0usize..2).prop_map(|at| Update::ClaimLost(name(at))),
         1 => (0usize..2, prop_oneof![Just(4u8), Just(6)], 0u8..4)
             .prop_map(|(at, f, n)| Update::Held(name(at), block(at, f, n))),
-        2 => objects(),
-        4 => policy_objects(),
+        2 => object_updates(),
+        4 => policy_object_updates(),
         1 => (1u8..3).prop_map(|n| Update::StoreServers([SocketAddr::new([192, 0, 2, n].into(), 2379)].into())),
         2 => prop::collection::vec((1u8..3, 0usize..2, prop::option::of(0u8..4)), 0..3).prop_map(|waiting| {
-            Update::Waiting(waiting.into_iter().map(|(n, at, asked)| request(n, at, asked)).collect())
+            Update::Waiting(waiting.into_iter().map(|(n, at, requested_block)| request(n, at, requested_block)).collect())
         }),
         2 => prop::collection::btree_set((0usize..2, prop::option::of(2u128..7)), 0..2).prop_map(|wanted| {
             let reservation = |(at, position): (usize, Option<u128>)| Reservation {
@@ -491,8 +506,8 @@ pub(crate) fn fact() -> impl Strategy<Value = Update> {
             };
             Update::Reserving(wanted.into_iter().map(reservation).collect())
         }),
-        3 => published(),
-        3 => paths(),
+        3 => endpoint_updates(),
+        3 => path_updates(),
         1 => (2u8..5, prop::collection::btree_map(0u8..6, 0u8..4, 0..4)).prop_map(|(node, all)| {
             let endpoint = |(n, address): (u8, u8)| (key(n), published_endpoint(n, 0, address));
             Update::Endpoints(id(node), all.into_iter().map(endpoint).collect())
@@ -500,12 +515,12 @@ pub(crate) fn fact() -> impl Strategy<Value = Update> {
         1 => Just(Update::InSync),
         1 => Just(Update::MarksAddresses),
         1 => Just(Update::ServesNames),
-        3 => described(),
-        2 => loans(),
+        3 => container_updates(),
+        2 => loan_updates(),
         6 => (0u8..6, 0usize..2, any::<u32>()).prop_map(|(n, at, link)| attach(n, at, link)),
         2 => (0u8..6).prop_map(|n| Update::Added(key(n))),
         2 => (0u8..6).prop_map(|n| Update::Detach(key(n))),
-        2 => (0u8..6, prop::option::of(any::<bool>())).prop_map(|(n, is)| Update::Authorizer(key(n), is)),
+        2 => (0u8..6, prop::option::of(any::<bool>())).prop_map(|(n, is_held)| Update::Authorizer(key(n), is_held)),
         2 => (0u8..6).prop_map(|n| Update::Shut(key(n))),
         1 => (0usize..2, 0u8..4, 2u128..7).prop_map(|(at, n, position)| {
             let block = block(at, 4, n);
@@ -514,25 +529,26 @@ pub(crate) fn fact() -> impl Strategy<Value = Update> {
     ]
 }
 
-/// Facts as they come, most often behind a start that lets pods be attached.
-pub(crate) fn facts(most: usize) -> impl Strategy<Value = Vec<Update>> {
+/// Generates a sequence with fewer than `limit` random updates. Most sequences begin with additional setup updates that
+/// allow pods to be attached.
+pub(crate) fn update_sequence(limit: usize) -> impl Strategy<Value = Vec<Update>> {
     let start = {
         let pools = prop_oneof![4 => 0u8..3, 1 => Just(4)];
-        (families(), pools, how()).prop_map(|(f, pools, how)| {
+        (families(), pools, network_settings()).prop_map(|(f, pools, settings)| {
             let blocks = [4, 6].map(|family| Update::Block(name(0), block(0, family, 3), Some(id(THIS))));
-            let mut facts = vec![
+            let mut updates = vec![
                 Update::Uplink(Ok(uplink(&f, 1500))),
-                Update::Network(name(0), Some(networks(0, pools, how))),
+                Update::Network(name(0), Some(sample_network(0, pools, settings))),
                 Update::InSync,
             ];
-            facts.extend(blocks);
-            facts
+            updates.extend(blocks);
+            updates
         })
     };
     let start = prop_oneof![1 => Just(Vec::new()), 3 => start];
-    // Where each node knows its own pods only, most of these pods would be refused.
+    // Keep `ReportsOwnPods` rare: it causes most of the generated pods to be refused, because they have no Pod object.
     let reports_own_pods = prop::bool::weighted(0.1);
-    (start, reports_own_pods, prop::collection::vec(fact(), 1..most)).prop_map(
+    (start, reports_own_pods, prop::collection::vec(any_update(), 1..limit)).prop_map(
         |(mut start, reports, rest)| {
             start.extend(reports.then_some(Update::ReportsOwnPods));
             start.extend(rest);

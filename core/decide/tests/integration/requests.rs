@@ -1,4 +1,5 @@
-//! What proxies are answered about requests, and that nothing is allowed where not all is known.
+//! Tests for HTTP request policies: the answers that the agent gives to Envoy proxies, and that no request is allowed
+//! while information is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,9 +23,11 @@ const WEB: &str = "10.244.1.10";
 const FRONTEND: &str = "10.244.1.11";
 const BATCH: &str = "10.244.1.12";
 const WAYPOINT: &str = "10.244.1.13";
+/// The pod that uses the waypoint (Istio's shared proxy in ambient mode) instead of a sidecar.
 const BEHIND: &str = "10.244.1.14";
-/// The node's own address among pods, and the one that Istio translates it to.
+/// The node's own address in the pod network.
 const NODE: &str = "10.244.1.0";
+/// The source address to which Istio translates the kubelet's health probes.
 const PROBE: &str = "169.254.7.127";
 
 const MESH: &str = "policy: true, serviceMesh: true";
@@ -57,7 +60,7 @@ fn policy(spec: &str) -> Update {
     Update::PolicyObject(object.kind(), object.name(), Some(Arc::new(object)))
 }
 
-/// A pod on this node. Its service account has its name.
+/// Returns the updates that add a local pod. The pod's service account has the same name as the pod.
 fn pod(namespace: &str, name: &str, address: &str, labels: &[(&str, &str)]) -> [Update; 2] {
     let full_name: PodName = format!("{namespace}/{name}").parse().unwrap();
     let address: Ipv4Addr = address.parse().unwrap();
@@ -90,7 +93,7 @@ fn pod(namespace: &str, name: &str, address: &str, labels: &[(&str, &str)]) -> [
     [Update::Pod(full_name, Some(object)), Update::Attach(attach)]
 }
 
-/// A shop whose pods are on one node: `web` has a sidecar, and `behind` is behind a waypoint.
+/// Returns a node that runs all pods of an example shop. `web` has a sidecar proxy, and `behind` uses a waypoint.
 fn shop(network_spec: &str) -> World {
     let mut world = World::new(id(), "n1".parse().unwrap());
     let uplink = Uplink {
@@ -120,19 +123,19 @@ fn shop(network_spec: &str) -> World {
         pod("shop", "waypoint", WAYPOINT, &gateway),
         pod("shop", "behind", BEHIND, &[("istio.io/use-waypoint", "waypoint")]),
     ];
-    learn(&mut world, start.into_iter().chain(pods.into_iter().flatten()).chain([policy(GET_API)]));
+    apply_batch(&mut world, start.into_iter().chain(pods.into_iter().flatten()).chain([policy(GET_API)]));
     world
 }
 
-fn learn(world: &mut World, facts: impl IntoIterator<Item = Update>) {
-    facts.into_iter().for_each(|fact| drop(world.apply(fact).unwrap()));
+fn apply_batch(world: &mut World, updates: impl IntoIterator<Item = Update>) {
+    updates.into_iter().for_each(|update| drop(world.apply(update).unwrap()));
     world.finish_batch();
 }
 
-/// The agent holds the sockets of both proxies.
+/// Records that the agent holds the authorization sockets of both proxies.
 fn with_sockets(mut world: World) -> World {
     let held = ["web", "waypoint"].map(|pod| Update::Authorizer(key(pod), Some(true)));
-    learn(&mut world, held);
+    apply_batch(&mut world, held);
     world
 }
 
@@ -154,9 +157,9 @@ fn spiffe(account: &str) -> String {
     format!("spiffe://cluster.local/ns/{namespace}/sa/{name}")
 }
 
-/// What becomes of a request, or why it is not judged.
-fn judged(world: &World, asked: &ProxyQuestion, request: &str) -> String {
-    match query::answer_proxy(world, asked) {
+/// Returns the verdict for an HTTP request, or the reason why no rules were evaluated.
+fn evaluate(world: &World, input: &ProxyQuestion, request: &str) -> String {
+    match query::answer_proxy(world, input) {
         ProxyAnswer::Calls { calls, by_istio, .. } => {
             let http = NormalizedRequest::from(&request.parse::<HttpRequest>().unwrap());
             format!("{:?}", calls.evaluate(&ProxyRequest { http: Some(http), by_istio }).0)
@@ -167,7 +170,7 @@ fn judged(world: &World, asked: &ProxyQuestion, request: &str) -> String {
 }
 
 #[test]
-fn a_sidecar_learns_which_requests_its_pod_takes() {
+fn sidecar_gets_request_rules_of_its_pod() {
     let world = with_sockets(shop(MESH));
     let by_frontend = question("web", FRONTEND, WEB);
     assert_eq!(query::answer_proxy(&world, &by_frontend).lasts(), Lasts::WhileEndsStay);
@@ -180,38 +183,38 @@ fn a_sidecar_learns_which_requests_its_pod_takes() {
         (WEB, "POST /admin", "Allow"),
         ("127.0.0.1", "POST /admin", "Allow"),
     ] {
-        let asked = question("web", client, WEB);
-        assert_eq!(judged(&world, &asked, request), expected, "{client}: {request}");
+        let input = question("web", client, WEB);
+        assert_eq!(evaluate(&world, &input, request), expected, "{client}: {request}");
     }
 }
 
 #[test]
-fn nobody_is_answered_who_may_not_ask_or_before_all_is_known() {
-    let asked = question("web", FRONTEND, WEB);
+fn answer_is_unknown_for_unauthorized_proxy_or_before_sync() {
+    let input = question("web", FRONTEND, WEB);
     let mut early = World::new(id(), "n1".parse().unwrap());
-    assert_eq!(query::answer_proxy(&early, &asked), ProxyAnswer::Unknown);
-    learn(&mut early, [network(MESH)]);
-    assert_eq!(query::answer_proxy(&early, &asked), ProxyAnswer::Unknown);
+    assert_eq!(query::answer_proxy(&early, &input), ProxyAnswer::Unknown);
+    apply_batch(&mut early, [network(MESH)]);
+    assert_eq!(query::answer_proxy(&early, &input), ProxyAnswer::Unknown);
     let mut world = with_sockets(shop(MESH));
     for (proxy, server) in [
         ("gone", WEB),
-        // A sidecar about another pod, a waypoint about one that does not use it, and about nobody known.
+        // Each proxy asks about a server that it does not serve: another pod, or an unknown address.
         ("web", FRONTEND),
         ("web", BEHIND),
         ("waypoint", WEB),
         ("waypoint", "10.96.0.1"),
         ("web", "127.0.0.1"),
     ] {
-        let asked = question(proxy, BATCH, server);
-        assert_eq!(query::answer_proxy(&world, &asked), ProxyAnswer::Unknown, "{proxy}: {server}");
+        let input = question(proxy, BATCH, server);
+        assert_eq!(query::answer_proxy(&world, &input), ProxyAnswer::Unknown, "{proxy}: {server}");
     }
-    learn(&mut world, [Update::Detach(key("web"))]);
-    assert_eq!(query::answer_proxy(&world, &asked), ProxyAnswer::Unknown, "the pod is on its way out");
+    apply_batch(&mut world, [Update::Detach(key("web"))]);
+    assert_eq!(query::answer_proxy(&world, &input), ProxyAnswer::Unknown, "the pod is being removed");
     assert!(query::proxied(&world).all(|pod| pod.key != key("web")));
 }
 
 #[test]
-fn the_node_reaches_its_pods_and_who_borrows_its_address_does_not() {
+fn node_is_allowed_but_clients_masqueraded_as_node_are_not() {
     let world = with_sockets(shop(MESH));
     for client in [NODE, "172.30.0.1", PROBE, "fd16:9254:7127:1337:ffff:ffff:ffff:ffff"] {
         assert_eq!(
@@ -221,41 +224,41 @@ fn the_node_reaches_its_pods_and_who_borrows_its_address_does_not() {
         );
     }
     let from = |origin: &str| {
-        let asked = ProxyQuestion { is_origin: true, ..question("web", origin, WEB) };
-        judged(&world, &asked, "POST /admin")
+        let input = ProxyQuestion { is_origin: true, ..question("web", origin, WEB) };
+        evaluate(&world, &input, "POST /admin")
     };
     assert_eq!(from(NODE), "Allow");
     assert_eq!(from("192.0.2.7"), "Deny");
-    assert_eq!(from(PROBE), "Deny", "nobody has it without translation");
-    // A router in front of the node has that one.
-    assert_eq!(judged(&world, &question("web", "203.0.113.1", WEB), "GET /api"), "Deny");
+    assert_eq!(from(PROBE), "Deny", "this address is only valid after translation");
+    // The node's public address belongs to a router in front of the node, so it is not trusted.
+    assert_eq!(evaluate(&world, &question("web", "203.0.113.1", WEB), "GET /api"), "Deny");
 }
 
 #[test]
-fn a_certificate_has_to_name_the_account_of_the_pod_that_shows_it() {
+fn certificate_must_match_service_account_of_client_pod() {
     let world = with_sockets(shop(MESH));
     let by = |client: &str, principal: String| {
-        let asked = ProxyQuestion { principal, ..question("web", client, WEB) };
-        judged(&world, &asked, "GET /api")
+        let input = ProxyQuestion { principal, ..question("web", client, WEB) };
+        evaluate(&world, &input, "GET /api")
     };
     assert_eq!(by(FRONTEND, spiffe("shop/frontend")), "Allow");
     assert_eq!(by(BATCH, spiffe("shop/frontend")), "account shop/frontend");
     assert_eq!(by(FRONTEND, spiffe("jobs/batch")), "account jobs/batch");
-    // Of another mesh, or of none: it says nothing about the pod.
+    // A certificate from another mesh, or without a SPIFFE ID, is ignored.
     assert_eq!(by(FRONTEND, "spiffe://example.com/ns/jobs/sa/batch".into()), "Allow");
     assert_eq!(by(BATCH, "frontend.example.com".into()), "Deny");
 }
 
 #[test]
-fn strangers_are_nobody_without_a_certificate_of_the_mesh() {
+fn external_client_needs_mesh_certificate_to_match_service_account() {
     let mut world = with_sockets(shop(MESH));
     let source = "{serviceAccounts: {names: [frontend]}}";
     let rules = format!("selector: app == 'web', ingress: [{{action: Allow, source: {source}}}]");
-    learn(&mut world, [policy(&rules)]);
+    apply_batch(&mut world, [policy(&rules)]);
     let by = |principal: &str, own: &str| {
         let (principal, own_principal) = (principal.to_owned(), own.to_owned());
-        let asked = ProxyQuestion { principal, own_principal, ..question("web", "192.0.2.7", WEB) };
-        judged(&world, &asked, "GET /")
+        let input = ProxyQuestion { principal, own_principal, ..question("web", "192.0.2.7", WEB) };
+        evaluate(&world, &input, "GET /")
     };
     let [frontend, other, web] = ["shop/frontend", "jobs/frontend", "shop/web"].map(spiffe);
     assert_eq!(by(&frontend, &web), "Allow");
@@ -269,40 +272,44 @@ fn strangers_are_nobody_without_a_certificate_of_the_mesh() {
     ] {
         assert_eq!(by(principal, &web), "Deny", "{principal}");
     }
-    assert_eq!(by(&frontend, "spiffe://example.com/ns/shop/sa/web"), "Deny", "the server's mesh is another");
+    assert_eq!(by(&frontend, "spiffe://example.com/ns/shop/sa/web"), "Deny", "the server is in another mesh");
 }
 
 #[test]
-fn only_a_waypoint_is_believed_what_it_forwards() {
+fn forwarded_identity_is_trusted_only_from_waypoint() {
     let world = with_sockets(shop(MESH));
     let by = |proxy: &str, server: &str, client: &str, account: &str| {
-        let asked = ProxyQuestion { forwarded: spiffe(account), ..question(proxy, client, server) };
-        judged(&world, &asked, "GET /api")
+        let input = ProxyQuestion { forwarded: spiffe(account), ..question(proxy, client, server) };
+        evaluate(&world, &input, "GET /api")
     };
     assert_eq!(by("waypoint", BEHIND, FRONTEND, "shop/frontend"), "Allow");
     assert_eq!(by("waypoint", BEHIND, BATCH, "jobs/batch"), "Deny");
     assert_eq!(by("waypoint", BEHIND, BATCH, "shop/frontend"), "account shop/frontend");
-    assert_eq!(by("web", WEB, FRONTEND, "jobs/batch"), "Allow", "anybody can send that header to a sidecar");
+    assert_eq!(
+        by("web", WEB, FRONTEND, "jobs/batch"),
+        "Allow",
+        "any client can send this header to a sidecar"
+    );
 }
 
 #[test]
-fn answers_end_with_what_they_depend_on() {
+fn changes_invalidate_cached_answers() {
     let mut world = with_sockets(shop(MESH));
     let _ = world.take_touched();
     assert!(world.take_touched().is_empty());
-    learn(&mut world, pod("jobs", "late", "10.244.1.20", &[]));
+    apply_batch(&mut world, pod("jobs", "late", "10.244.1.20", &[]));
     let CacheInvalidation::Addresses(addresses) = world.take_touched() else { panic!("one pod was added") };
     assert_eq!(addresses, BTreeSet::from(["10.244.1.20".parse::<IpAddr>().unwrap()]));
     let other = policy(&GET_API.replace("GET", "POST"));
-    for fact in [other, network("policy: true")] {
-        learn(&mut world, [fact]);
+    for update in [other, network("policy: true")] {
+        apply_batch(&mut world, [update]);
         assert_eq!(world.take_touched(), CacheInvalidation::All);
     }
 }
 
-struct NoWays;
+struct NoRoutes;
 
-impl Ways for NoWays {
+impl Ways for NoRoutes {
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }
@@ -316,7 +323,7 @@ impl Ways for NoWays {
 
 fn explain(world: &World, http: Option<&str>) -> Explanation {
     let party = |address: &str| Party::Address(address.parse().unwrap());
-    let asked = Explain {
+    let input = Explain {
         source: party(FRONTEND),
         destination: party(WEB),
         port: 80,
@@ -326,51 +333,51 @@ fn explain(world: &World, http: Option<&str>) -> Explanation {
         icmp: None,
         http: http.map(|http| http.parse().unwrap()),
     };
-    query::explain(world, &asked, &NoWays).unwrap()
+    query::explain(world, &input, &NoRoutes).unwrap()
 }
 
 #[test]
-fn an_explanation_names_the_layer_that_decides() {
+fn explain_reports_deciding_layer() {
     let world = with_sockets(shop(MESH));
     let connection = explain(&world, None);
     assert_eq!((connection.verdict, connection.layer), (Verdict::Allow, Some(Layer::Proxy)));
     assert_eq!(connection.calls.len(), 1, "{:?}", connection.calls);
     for (request, verdict) in [("GET /api", Verdict::Allow), ("GET /admin", Verdict::Deny)] {
-        let told = explain(&world, Some(request));
-        assert_eq!((told.verdict, told.layer), (verdict, Some(Layer::Proxy)), "{request}");
+        let explanation = explain(&world, Some(request));
+        assert_eq!((explanation.verdict, explanation.layer), (verdict, Some(Layer::Proxy)), "{request}");
     }
-    // Without the socket nobody would judge, so the kernel lets nothing in.
+    // Without the socket or `serviceMesh`, no proxy would evaluate the request, so the kernel denies the connection.
     for (world, reason) in [(shop(MESH), "no proxy"), (with_sockets(shop("policy: true")), "serviceMesh")] {
-        let told = explain(&world, Some("GET /api"));
-        assert_eq!((told.verdict, told.layer), (Verdict::Deny, Some(Layer::Kernel)));
-        assert!(told.reason.contains(reason), "{}", told.reason);
+        let explanation = explain(&world, Some("GET /api"));
+        assert_eq!((explanation.verdict, explanation.layer), (Verdict::Deny, Some(Layer::Kernel)));
+        assert!(explanation.reason.contains(reason), "{}", explanation.reason);
     }
 }
 
 #[test]
-fn an_explanation_says_that_a_service_account_is_not_known() {
+fn explain_reports_unknown_service_account() {
     let mut world = with_sockets(shop(MESH));
     let source = "{serviceAccounts: {names: [frontend]}}";
     let rules = format!("selector: app == 'web', ingress: [{{action: Allow, source: {source}}}]");
-    learn(&mut world, [policy(&rules)]);
+    apply_batch(&mut world, [policy(&rules)]);
     assert_eq!(explain(&world, None).verdict, Verdict::Allow);
-    learn(&mut world, [Update::Pod("shop/frontend".parse().unwrap(), None)]);
-    let told = explain(&world, None);
-    assert_eq!(told.verdict, Verdict::Deny);
-    assert!(told.reason.contains("serviceAccountName"), "{}", told.reason);
+    apply_batch(&mut world, [Update::Pod("shop/frontend".parse().unwrap(), None)]);
+    let explanation = explain(&world, None);
+    assert_eq!(explanation.verdict, Verdict::Deny);
+    assert!(explanation.reason.contains("serviceAccountName"), "{}", explanation.reason);
 }
 
 #[test]
-fn an_explanation_says_that_a_rule_only_passes_a_connection_on() {
+fn explain_reports_pass_rule() {
     let mut world = shop("policy: true");
-    learn(&mut world, [policy("ingress: [{action: Pass}]")]);
-    let told = explain(&world, None);
-    assert_eq!(told.verdict, Verdict::Allow);
-    assert!(told.reason.contains("rule 0, passes it on"), "{}", told.reason);
+    apply_batch(&mut world, [policy("ingress: [{action: Pass}]")]);
+    let explanation = explain(&world, None);
+    assert_eq!(explanation.verdict, Verdict::Allow);
+    assert!(explanation.reason.contains("rule 0, passes it on"), "{}", explanation.reason);
 }
 
 #[test]
-fn people_are_told_why_rules_about_requests_let_nothing_in() {
+fn conditions_report_unenforceable_request_rules() {
     let codes = |world: &World| -> Vec<&str> {
         let conditions = world.decide(&Scope::Node).conditions.into_iter();
         conditions.filter(|condition| !condition.is_unfinished()).map(|condition| condition.code()).collect()
@@ -379,15 +386,15 @@ fn people_are_told_why_rules_about_requests_let_nothing_in() {
     assert!(codes(&shop(MESH)).contains(&"NobodyAsks"));
     let mut world = with_sockets(shop(MESH));
     assert_eq!(codes(&world), [""; 0]);
-    learn(&mut world, [Update::Authorizer(key("web"), Some(false))]);
+    apply_batch(&mut world, [Update::Authorizer(key("web"), Some(false))]);
     assert_eq!(codes(&world), ["NobodyAsks", "AuthorizerNameTaken"]);
 }
 
 #[test]
-fn refused_requests_are_told_with_their_rule() {
+fn denied_requests_are_reported_with_their_rule() {
     let world = with_sockets(shop(MESH));
     let answer = query::answer_proxy(&world, &question("web", FRONTEND, WEB));
-    let ProxyAnswer::Calls { calls, by_istio, .. } = answer else { panic!("it has rules") };
+    let ProxyAnswer::Calls { calls, by_istio, .. } = answer else { panic!("expected request rules") };
     let http: HttpRequest = "POST example.com/api".parse().unwrap();
     let (_, step) = calls.evaluate(&ProxyRequest { http: Some(NormalizedRequest::from(&http)), by_istio });
     let refused = RefusedCall {
@@ -406,7 +413,7 @@ fn refused_requests_are_told_with_their_rule() {
     assert_eq!((rows[0].reason.as_str(), rows[0].packets), ("policy", 3));
     let policy = connections[0].policy.as_ref().unwrap();
     assert_eq!(policy.api_version.as_deref(), Some(PolicyObjectKind::CalicoNetworkPolicy.api_version()));
-    assert!(connections[0].default, "no rule is about it");
+    assert!(connections[0].default, "no rule matches the request");
     assert_eq!(connections[0].from.pod, Some("shop/frontend".parse().unwrap()));
     let request = connections[0].request.as_ref().unwrap();
     assert_eq!([&request.method, &request.host, &request.path], ["POST", "example.com", "/api"]);

@@ -1,14 +1,19 @@
-//! Who may talk to whom, as rows: what the table of policies holds beside what is constant in it.
+//! Rows (kernel objects as values) for the nftables table that enforces network policy. They describe everything in the
+//! table except its static rules.
 //!
-//! A connection is judged where it is forwarded, where the node sends something in a pod's name, and where a pod sends to
-//! the node, by what its ends are and not by which way a packet goes: its client is
-//! the source of its first packet, its server the source of the answers, whatever addresses were translated between. A
-//! pod's address leads to its identity, there the server's port leads to remotes, and there the other end's address leads
-//! to a verdict. What local pods send to those of other nodes is judged here by the policies of those, too: this node knows
-//! who has an address of its own before the others do. What was allowed bears the epoch in its conntrack mark and is not
-//! asked again until the epoch changes.
+//! Policies are evaluated when the node forwards a packet, when it sends a packet on behalf of a pod, and when a pod
+//! sends a packet to the node. Evaluation uses the connection's client and server, not the direction of the packet. The
+//! client is the source of the first packet and the server is the source of the replies, regardless of any NAT between
+//! them.
 //!
-//! Links of the node itself lead to identities, too, at stages of their own ([`HostBinding`]).
+//! A connection is evaluated in three lookups: the pod's address selects an [`Identity`], the server port selects a
+//! [`PeerSet`], and the peer's address selects the verdict. An allowed connection stores the current [`Epoch`] in its
+//! conntrack mark, and is not evaluated again until the epoch changes.
+//!
+//! Traffic from a local pod to a remote pod is also checked here against the remote pod's policies, because this node
+//! knows which pod has a local address before the other nodes do.
+//!
+//! The node's own network interfaces are bound to identities too, separately for each stage ([`HostBinding`]).
 
 mod hosts;
 
@@ -23,57 +28,58 @@ pub use tartan_model::{Direction, Stage, StageVerdict};
 
 pub use hosts::{FailsafeRule, HostBinding};
 
-/// The name of the table, of family inet.
+/// The name of the nftables table. Its family is `inet`.
 pub const TABLE: &str = "tartan-policy";
 
-/// The bits of a conntrack mark that are ours.
+/// The bits of the conntrack mark that Tartan uses to store the [`Epoch`].
 pub const MARK_MASK: u32 = 0x7fff_0000;
-/// The lowest of them.
+/// The position of the lowest bit of [`MARK_MASK`].
 pub const MARK_SHIFT: u32 = 16;
 
-/// The number that a judged connection bears in its conntrack mark: 1 to 32767. A connection without a number, or with
-/// another than that of now, is judged by its next packet.
+/// A generation number of the policies, from 1 to 32767, that allowed connections store in their conntrack mark. If a
+/// connection's mark has no epoch or an old one, its next packet is evaluated against the policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Epoch(u16);
 
 impl Epoch {
-    /// The last.
+    /// The highest epoch, after which the numbers wrap around to 1.
     pub const LAST: Epoch = Epoch(0x7fff);
-    /// The first of the upper half.
+    /// The first epoch in the upper half of the range.
     const MIDDLE: u16 = 0x4000;
 
-    /// The epoch of this number, from 0: numbers come round again.
+    /// Converts a counter that starts at 0 to an epoch, wrapping around after [`Epoch::LAST`].
     pub const fn of(number: u64) -> Epoch {
-        // The rest is below 0x7fff.
+        // The remainder is below 0x7fff, so neither the cast nor the addition overflows.
         Epoch((number % Epoch::LAST.0 as u64) as u16 + 1)
     }
 
-    /// The number, 1 to 32767.
+    /// Returns the epoch's number, from 1 to 32767.
     pub const fn number(self) -> u16 {
         self.0
     }
 
-    /// The conntrack mark that it is.
+    /// Returns the conntrack mark for this epoch.
     pub const fn mark(self) -> u32 {
         (self.0 as u32) << MARK_SHIFT
     }
 
-    /// Whether it is in the upper half of the numbers. Who enters a half takes its marks off all connections before:
-    /// they are of long ago.
+    /// Returns true if the epoch is in the upper half of the range. Before the epoch enters a half, the agent clears
+    /// that half's conntrack marks, which are left over from the previous cycle.
     pub const fn is_upper(self) -> bool {
         self.0 >= Epoch::MIDDLE
     }
 }
 
-/// Stands for remotes of one kind: a hash of all that they are.
+/// Identifies a [`PeerSet`] by a hash of its definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct PeerSetId(pub u64);
 
-/// Stands for an identity of one kind: a hash of all that it is.
+/// Identifies an [`Identity`] by a hash of its definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct IdentityId(pub u64);
 
-/// Stands for a set of addresses: a hash of what picks them, whichever they are now.
+/// Identifies an [`AddressSet`] by a hash of the criteria that select its addresses. The ID stays the same when the
+/// addresses change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct AddressSetId(pub u64);
 
@@ -95,192 +101,197 @@ impl fmt::Display for AddressSetId {
     }
 }
 
-/// A row of the table of policies.
+/// An object in the policy table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyRow {
-    /// The table with all that is constant in it, and the epoch of now.
+    /// The table itself, with its static rules and the current epoch.
     #[serde(rename = "judge")]
     Table(PolicyTable),
-    /// Addresses that several rules name together.
+    /// A set of addresses that several rules share.
     AddressSet(AddressSet),
-    /// Other ends that are told apart by their address.
+    /// A mapping from peer addresses to verdicts.
     PeerSet(PeerSet),
-    /// An other end that the ranges of its remotes do not tell.
+    /// The verdict for a single address in a peer set, which overrides the set's ranges.
     PeerSetEntry(PeerSetEntry),
-    /// Pods that no policy tells apart, in one direction.
+    /// The rules in one direction for a group of pods that have the same policies.
     Identity(Identity),
-    /// An address that is judged in one direction: of a local pod, or of one elsewhere that receives from local pods.
+    /// Binds a pod's address to an identity in one direction. The pod is either local, or a remote pod that receives
+    /// traffic from local pods.
     #[serde(rename = "judged")]
     AddressBinding(AddressBinding),
-    /// An address of a local pod.
+    /// The address of a local pod.
     Own(Own),
-    /// The MAC address of a bridged pod whose policies this table has. Stray frames of other senders are dropped.
+    /// The MAC address of a bridged pod whose policies are in this table. Stray frames (broadcasts and other frames not
+    /// addressed to the receiving pod) are dropped unless their sender has such a row.
     Station(Mac),
-    /// A link of the node, or all others, at a stage in a direction.
+    /// Binds one of the node's interfaces, or all remaining ones, to identities for one stage and direction.
     #[serde(rename = "hostjudged")]
     HostBinding(HostBinding),
-    /// Connections of the node that pass whatever policies say.
+    /// A rule that allows connections to or from the node regardless of policy.
     #[serde(rename = "open")]
     Failsafe(FailsafeRule),
 }
 
-/// The table.
+/// The state of the policy table as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PolicyTable {
-    /// Whether what is constant is as it was written (see [`crate::Ruleset::intact`]).
+    /// True if the table's static rules are known to be unchanged since they were written (see
+    /// [`crate::Ruleset::intact`]).
     pub intact: bool,
-    /// The epoch of now.
+    /// The current epoch.
     pub epoch: Epoch,
-    /// The stages at which links of the node are judged; none costs packets nothing. If there are any, [`Stage::Local`] is one, and
-    /// with [`Stage::BeforeDnat`] comes [`Stage::Forwarded`].
+    /// The stages at which policies apply to the node's own interfaces. If the set is empty, host policies add no cost
+    /// per packet. Otherwise it contains [`Stage::Local`], and [`Stage::BeforeDnat`] implies [`Stage::Forwarded`].
     pub stages: BTreeSet<Stage>,
 }
 
-/// Addresses that several rules name together.
+/// A set of addresses that several rules share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AddressSet {
-    /// Their kind.
+    /// The ID by which peer sets refer to this set.
     pub id: AddressSetId,
-    /// Ranges, first and last, of one family each, in order; no two overlap or touch.
+    /// Sorted inclusive ranges, each within one address family. No two ranges overlap or are adjacent.
     pub ranges: Arc<[(IpAddr, IpAddr)]>,
 }
 
-/// Other ends.
+/// Maps the address of a peer (the other end of a connection) to a verdict, using either ranges or tiers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerSet {
-    /// Their kind.
+    /// The ID by which identities and entries refer to this set.
     pub id: PeerSetId,
-    /// Whose other ends they are.
+    /// The direction of the connections: the peers are clients for ingress, and servers for egress.
     pub direction: Direction,
-    /// They are looked up by the addresses in a packet's header, before any translation.
+    /// True if the peer's address is read from the packet header, before any NAT, instead of from conntrack.
     pub by_packet: bool,
-    /// What leads there is logged when it begins.
+    /// True if new connections that reach this peer set are logged.
     pub is_logged: bool,
-    /// Ranges of addresses, first and last, of one family each, in order; no two share an address. None if there are tiers.
+    /// Sorted inclusive address ranges with their verdicts. Each range is within one address family, and no two
+    /// overlap. Empty if the set has tiers.
     pub ranges: Vec<(IpAddr, IpAddr, StageVerdict)>,
-    /// What becomes of all others. If there are tiers it is the end of the last.
+    /// The verdict for all other addresses. If the set has tiers, this equals the last tier's [`PeerTier::end`].
     pub otherwise: StageVerdict,
-    /// Tiers that ask for sets of addresses, one after the other. The last passes nothing on.
+    /// Tiers of address set lookups, evaluated in order. The last tier always gives a verdict.
     pub tiers: Vec<PeerTier>,
 }
 
-/// The rules of a tier, as far as they tell other ends apart.
+/// The rules of one policy tier, reduced to their conditions on the peer's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerTier {
-    /// Sets of addresses in the order in which they are asked, and what becomes of those in it; None is the next tier.
+    /// The address sets to check, in order, each with the verdict for its members. `None` passes to the next tier.
     pub steps: Vec<(AddressSetId, Option<StageVerdict>)>,
-    /// What becomes of all others; None is the next tier.
+    /// The verdict if no step matches. `None` passes to the next tier.
     pub end: Option<StageVerdict>,
 }
 
-/// An other end.
+/// The verdict for a single address in a peer set, which overrides the set's ranges.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PeerSetEntry {
-    /// Its remotes.
+    /// The peer set that contains this entry.
     pub set: PeerSetId,
-    /// Its address.
+    /// The peer's address.
     pub address: IpAddr,
-    /// What becomes of it.
+    /// The verdict for connections with this peer.
     pub judgement: StageVerdict,
 }
 
-/// An identity.
+/// The rules in one direction for a group of endpoints that have the same policies. Maps ports to peer sets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Identity {
-    /// Its kind.
+    /// The ID by which bindings refer to this identity.
     pub id: IdentityId,
-    /// The direction.
+    /// The direction of the connections that these rules apply to.
     pub direction: Direction,
-    /// Where it is asked; what pods are asked is [`Stage::Local`].
+    /// The stage at which these rules are evaluated. Always [`Stage::Local`] for pods.
     pub stage: Stage,
-    /// Classes of ports, in order; no two share a port of the server and one of the client.
+    /// Sorted port classes. No two classes match the same combination of protocol, server port and client port.
     pub ports: Vec<PortClass>,
-    /// The remotes for all other ports and protocols.
+    /// The peer set for all other ports and protocols.
     pub otherwise: PeerSetId,
-    /// A word for people: the policies. At most 100 bytes.
+    /// A human-readable description that names the policies. At most 100 bytes.
     pub about: String,
-    /// It belongs to pods of other nodes. For ingress it evaluates only what local pods send, and for egress only stray frames.
+    /// True if the identity belongs to pods on other nodes. Its ingress rules then apply only to traffic from local
+    /// pods, and its egress rules only to stray frames (broadcasts and other frames not addressed to the receiver).
     pub is_remote: bool,
 }
 
-/// Ports that a policy does not tell apart.
+/// A range of ports that the policies treat the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct PortClass {
-    /// The protocol above IP (IANA protocol numbers).
+    /// The IANA protocol number, such as 6 for TCP.
     pub protocol: u8,
-    /// The server's first port; of ICMP a type, times 256, and a code.
+    /// The first server port of the range. For ICMP, this is `type * 256 + code`.
     pub first: u16,
-    /// Its last port.
+    /// The last server port of the range, inclusive.
     pub last: u16,
-    /// The client's ports, first and last.
+    /// The inclusive range of client ports.
     pub clients: (u16, u16),
-    /// Who is there to be judged.
+    /// The peer set that gives the verdict for connections on these ports.
     pub peers: PeerSetId,
 }
 
 impl PortClass {
-    /// Every port.
+    /// The range that contains every port.
     pub const ALL: (u16, u16) = (0, u16::MAX);
 }
 
-/// An address that is judged.
+/// Binds a pod's address to the identity whose rules apply to it in one direction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AddressBinding {
-    /// The direction.
+    /// The direction of the connections, as seen from the pod.
     pub direction: Direction,
-    /// The address.
+    /// The pod's address.
     pub address: IpAddr,
-    /// Its identity.
+    /// The identity whose rules apply.
     pub identity: IdentityId,
-    /// A word for people: the pod. At most 100 bytes.
+    /// A human-readable description that names the pod. At most 100 bytes.
     pub about: String,
 }
 
-/// An address of a local pod.
+/// The address of a local pod, with flags for the table's static rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Own {
-    /// The address.
+    /// The pod's address.
     pub address: IpAddr,
-    /// It is judged in some direction: what conntrack takes for no connection is not let through, and what it sends itself
-    /// is.
+    /// True if policies apply to the pod in at least one direction. Packets that conntrack cannot assign to a
+    /// connection are then dropped, and traffic from the pod to itself is allowed.
     pub is_isolated: bool,
-    /// What it sends to this node is judged, too.
+    /// True if the pod's egress policies also apply to its traffic to this node.
     pub is_judged_to_node: bool,
 }
 
-/// What tells a row of the table of policies from others. The order is that of building: a row depends only on rows before.
+/// The unique key of a [`PolicyRow`]. Keys sort in creation order: a row depends only on rows with smaller keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyKey {
-    /// There is one table.
+    /// The key of the only [`PolicyTable`].
     #[serde(rename = "judge")]
     Table,
-    /// By their kind.
+    /// The key of an [`AddressSet`].
     AddressSet(AddressSetId),
-    /// By their kind.
+    /// The key of a [`PeerSet`].
     PeerSet(PeerSetId),
-    /// By remotes and address.
+    /// The key of a [`PeerSetEntry`]: its peer set and the peer's address.
     PeerSetEntry(PeerSetId, IpAddr),
-    /// By its kind.
+    /// The key of an [`Identity`].
     Identity(IdentityId),
-    /// By address and direction.
+    /// The key of an [`AddressBinding`].
     #[serde(rename = "judged")]
     AddressBinding(IpAddr, Direction),
-    /// By address.
+    /// The key of a local pod's address ([`Own`]).
     Own(IpAddr),
-    /// By MAC address.
+    /// The key of a [`PolicyRow::Station`].
     Station(Mac),
-    /// By stage, direction and link, behind whose name come zeros; only zeros are all others.
+    /// The key of a [`HostBinding`]. The interface name is padded with zeros, and all zeros means all other interfaces.
     #[serde(rename = "hostjudged")]
     HostBinding(Stage, Direction, [u8; IfName::MAX]),
-    /// By all that it is.
+    /// The key of a [`FailsafeRule`]: its direction, peers, protocol and port.
     #[serde(rename = "open")]
     Failsafe(Direction, Cidr, u8, Option<u16>),
 }
 
 impl PolicyRow {
-    /// Its key.
+    /// Returns the row's unique key.
     pub fn key(&self) -> PolicyKey {
         match self {
             PolicyRow::Table(_) => PolicyKey::Table,
@@ -300,7 +311,7 @@ impl PolicyRow {
 }
 
 impl PeerSet {
-    /// The sets of addresses that it asks for, some of them several times.
+    /// Returns the address sets that the tiers refer to, possibly with duplicates.
     pub fn address_sets(&self) -> impl Iterator<Item = AddressSetId> + '_ {
         self.tiers.iter().flat_map(|tier| &tier.steps).map(|(id, _)| *id)
     }
@@ -324,7 +335,14 @@ impl fmt::Display for PolicyRow {
             }
             PolicyRow::Identity(row) => row.fmt(f),
             PolicyRow::AddressBinding(row) => {
-                write!(f, "policy {} {} as {}{}", row.direction, row.address, row.identity, by(&row.about))
+                write!(
+                    f,
+                    "policy {} {} as {}{}",
+                    row.direction,
+                    row.address,
+                    row.identity,
+                    description_suffix(&row.about)
+                )
             }
             PolicyRow::Own(row) => {
                 write!(f, "policy own {}{}", row.address, if row.is_isolated { " isolated" } else { "" })?;
@@ -342,31 +360,33 @@ impl fmt::Display for PeerSet {
         write!(f, "policy remotes {} {}", self.id, self.direction)?;
         write!(f, "{}", if self.by_packet { " by packet" } else { "" })?;
         write!(f, "{}", if self.is_logged { " logged" } else { "" })?;
-        for (first, last, judgement) in &self.ranges {
-            write!(f, " {judgement} {first}")?;
+        for (first, last, verdict) in &self.ranges {
+            write!(f, " {verdict} {first}")?;
             if first != last {
                 write!(f, "-{last}")?;
             }
         }
         for tier in &self.tiers {
             write!(f, " tier")?;
-            tier.steps.iter().try_for_each(|(set, judgement)| write!(f, " {} {set}", word(*judgement)))?;
-            write!(f, " end {}", word(tier.end))?;
+            tier.steps
+                .iter()
+                .try_for_each(|(set, verdict)| write!(f, " {} {set}", format_verdict(*verdict)))?;
+            write!(f, " end {}", format_verdict(tier.end))?;
         }
         write!(f, " else {}", self.otherwise)
     }
 }
 
-/// What a rule or a tier comes to.
-fn word(judgement: Option<StageVerdict>) -> String {
-    judgement.map_or_else(|| "pass".into(), |judgement| judgement.to_string())
+/// Formats the verdict of a step or tier. `None` passes to the next tier.
+fn format_verdict(verdict: Option<StageVerdict>) -> String {
+    verdict.map_or_else(|| "pass".into(), |verdict| verdict.to_string())
 }
 
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "policy identity {} {}", self.id, self.direction)?;
         if self.stage != Stage::Local {
-            write!(f, " {}", hosts::word(self.stage))?;
+            write!(f, " {}", hosts::stage_name(self.stage))?;
         }
         for PortClass { protocol, first, last, clients, peers } in &self.ports {
             write!(f, " {protocol}/{first}-{last}")?;
@@ -375,12 +395,12 @@ impl fmt::Display for Identity {
             }
             write!(f, " by {peers}")?;
         }
-        write!(f, " else by {}{}", self.otherwise, by(&self.about))?;
+        write!(f, " else by {}{}", self.otherwise, description_suffix(&self.about))?;
         write!(f, "{}", if self.is_remote { " of pods elsewhere" } else { "" })
     }
 }
 
-/// A word for people behind a row, if there is one.
-fn by(about: &str) -> String {
+/// Formats a row's description as a suffix in parentheses, or returns an empty string if there is none.
+fn description_suffix(about: &str) -> String {
     if about.is_empty() { String::new() } else { format!(" ({about})") }
 }

@@ -1,62 +1,63 @@
-//! What policies say, in the words of all who speak of them.
+//! Basic types of network policy that many crates share: directions, stages and verdicts.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A direction as an endpoint sees it.
+/// The direction of a connection, as seen from an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Direction {
-    /// Connections to it: the other end is the client.
+    /// Connections to the endpoint. The peer is the client.
     Ingress,
-    /// Connections that it opens: the other end is the server.
+    /// Connections that the endpoint opens. The peer is the server.
     Egress,
 }
 
 impl Direction {
-    /// Both.
+    /// Both directions.
     pub const ALL: [Direction; 2] = [Direction::Ingress, Direction::Egress];
 }
 
-/// Where the policies of a node are asked. Those of pods are all asked at [`Stage::Local`].
+/// The point in packet processing at which a node's host policies are evaluated. Pod policies always use
+/// [`Stage::Local`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
-    /// Traffic to the node itself, and from it.
+    /// Traffic to or from the node itself.
     Local,
-    /// Traffic that the node passes on.
+    /// Traffic that the node forwards.
     Forwarded,
-    /// All that comes in, by the address and port that were called.
+    /// All incoming traffic, matched by its original destination address and port, before DNAT.
     BeforeDnat,
-    /// All traffic, packet by packet: whatever is allowed has no entry in the connection table.
+    /// All traffic, evaluated per packet before connection tracking. Packets allowed here get no conntrack entry.
     Untracked,
 }
 
 impl Stage {
-    /// All of them.
+    /// All stages.
     pub const ALL: [Stage; 4] = [Stage::Local, Stage::Forwarded, Stage::BeforeDnat, Stage::Untracked];
 }
 
-/// What becomes of a connection. Of two the stricter is the greater.
+/// The final result of evaluating policies for a connection. The stricter verdict compares as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// It may be.
+    /// The connection is allowed.
     Allow,
-    /// It may not.
+    /// The connection is denied.
     Deny,
 }
 
-/// What a stage says of a connection. Of two the stricter is the greater.
+/// The result of evaluating one [`Stage`] for a connection. The stricter verdict compares as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StageVerdict {
-    /// It may be.
+    /// The stage allows the connection.
     Allow,
-    /// Later stages decide. Only [`Stage::BeforeDnat`] and [`Stage::Untracked`] end so.
+    /// Later stages decide. Only [`Stage::BeforeDnat`] and [`Stage::Untracked`] give this result.
     Undecided,
-    /// It may not.
+    /// The stage denies the connection.
     Deny,
 }
 

@@ -1,4 +1,4 @@
-//! Links of the node itself in the table of policies.
+//! Policy table rows for host endpoints, which apply policies to the node's own network interfaces.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,37 +6,38 @@ use std::net::IpAddr;
 use serde::Serialize;
 use tartan_model::{Cidr, Direction, IfName, Stage};
 
-use super::{IdentityId, PolicyKey, by};
+use super::{IdentityId, PolicyKey, description_suffix};
 
-/// What a link of the node is judged by at a stage in a direction. Answers are judged as their connection: the link that they
-/// leave by stands for the one that it came in by.
+/// Binds one of the node's interfaces to the identities whose rules apply at one stage and in one direction. A reply is
+/// evaluated as part of its connection, so the reply's output interface counts as the connection's input interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct HostBinding {
-    /// The stage.
+    /// The stage at which the rules are evaluated.
     pub stage: Stage,
-    /// The direction, as the node sees it. [`Stage::BeforeDnat`] has ingress only.
+    /// The direction, as seen from the node. [`Stage::BeforeDnat`] only has ingress.
     pub direction: Direction,
-    /// The link; None is every link that has no row of its own.
+    /// The interface, or `None` for every interface that has no binding of its own.
     pub interface: Option<IfName>,
-    /// Identities by the address at this end of the connection: ranges of one family each in order, first and last; no two share an
-    /// address.
+    /// Selects the identity by the address of this node's side of the connection. The ranges are sorted and inclusive,
+    /// each is within one address family, and no two overlap.
     pub own: Vec<(IpAddr, IpAddr, IdentityId)>,
-    /// The identity at all other addresses.
+    /// The identity for all other addresses.
     pub otherwise: IdentityId,
-    /// A word for people: the host endpoint. At most 100 bytes.
+    /// A human-readable description that names the host endpoint. At most 100 bytes.
     pub about: String,
 }
 
-/// Connections of the node that pass whatever policies say: without them no node would ever hear of a better policy.
+/// Allows connections to or from the node regardless of policy. Without these rules, a bad policy could cut the node
+/// off so that it never receives the corrected policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FailsafeRule {
-    /// Ingress for those that others open, egress for those of the node.
+    /// Ingress for connections to the node, egress for connections that the node opens.
     pub direction: Direction,
-    /// The other ends.
+    /// The addresses of the other end of the connection.
     pub peers: Cidr,
-    /// The protocol above IP (IANA).
+    /// The IANA protocol number, such as 6 for TCP.
     pub protocol: u8,
-    /// The server's port; None where the protocol has none.
+    /// The server port, or `None` if the protocol has no ports.
     pub port: Option<u16>,
 }
 
@@ -48,14 +49,14 @@ impl HostBinding {
         PolicyKey::HostBinding(self.stage, self.direction, link)
     }
 
-    /// The identities that it leads to, some of them several times.
+    /// Returns the identities that this binding refers to, possibly with duplicates.
     pub fn identities(&self) -> impl Iterator<Item = IdentityId> + '_ {
         self.own.iter().map(|(_, _, id)| *id).chain([self.otherwise])
     }
 }
 
 impl FailsafeRule {
-    /// Whether some connection is one of both: the kernel refuses two such.
+    /// Returns true if some connection matches both rules. The kernel rejects such overlapping rules.
     pub(crate) fn overlaps(&self, other: &FailsafeRule) -> bool {
         self.direction == other.direction
             && self.protocol == other.protocol
@@ -63,7 +64,7 @@ impl FailsafeRule {
             && (self.port.is_none() || other.port.is_none() || self.port == other.port)
     }
 
-    /// Whether it has every connection of another one.
+    /// Returns true if this rule matches every connection that `other` matches.
     pub fn covers(&self, other: &FailsafeRule) -> bool {
         self.direction == other.direction
             && self.protocol == other.protocol
@@ -72,8 +73,7 @@ impl FailsafeRule {
     }
 }
 
-/// A word for a stage.
-pub(super) const fn word(stage: Stage) -> &'static str {
+pub(super) const fn stage_name(stage: Stage) -> &'static str {
     match stage {
         Stage::Local => "local",
         Stage::Forwarded => "forwarded",
@@ -84,7 +84,7 @@ pub(super) const fn word(stage: Stage) -> &'static str {
 
 impl fmt::Display for HostBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "policy {} {} ", word(self.stage), self.direction)?;
+        write!(f, "policy {} {} ", stage_name(self.stage), self.direction)?;
         match &self.interface {
             Some(link) => write!(f, "dev {link}")?,
             None => write!(f, "of all other links")?,
@@ -92,7 +92,7 @@ impl fmt::Display for HostBinding {
         for (first, last, identity) in &self.own {
             write!(f, " {first}-{last} as {identity}")?;
         }
-        write!(f, " as {}{}", self.otherwise, by(&self.about))
+        write!(f, " as {}{}", self.otherwise, description_suffix(&self.about))
     }
 }
 
@@ -112,24 +112,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_covers_another_has_all_of_it() {
+    fn rule_covers_only_rules_that_it_fully_contains() {
         let direction = Direction::Ingress;
-        let open = |peers: &str, protocol, port| FailsafeRule {
+        let rule = |peers: &str, protocol, port| FailsafeRule {
             direction,
             peers: peers.parse().unwrap(),
             protocol,
             port,
         };
-        let ssh = open("0.0.0.0/0", 6, Some(22));
-        assert!(ssh.covers(&ssh) && ssh.covers(&open("10.0.0.0/8", 6, Some(22))));
+        let ssh = rule("0.0.0.0/0", 6, Some(22));
+        assert!(ssh.covers(&ssh) && ssh.covers(&rule("10.0.0.0/8", 6, Some(22))));
         let others = [("10.0.0.0/8", 6, 80), ("10.0.0.0/8", 17, 22), ("::/0", 6, 22)];
-        for other in others.map(|(peers, protocol, port)| open(peers, protocol, Some(port))) {
+        for other in others.map(|(peers, protocol, port)| rule(peers, protocol, Some(port))) {
             assert!(!ssh.covers(&other) && !ssh.overlaps(&other), "{other}");
         }
-        let near = open("10.0.0.0/8", 6, Some(22));
-        assert!(!near.covers(&ssh) && near.overlaps(&ssh));
-        assert!(open("0.0.0.0/0", 1, None).covers(&open("10.0.0.0/8", 1, None)));
-        let out = FailsafeRule { direction: Direction::Egress, ..ssh.clone() };
-        assert!(!ssh.covers(&out) && !out.covers(&ssh));
+        let private_ssh = rule("10.0.0.0/8", 6, Some(22));
+        assert!(!private_ssh.covers(&ssh) && private_ssh.overlaps(&ssh));
+        assert!(rule("0.0.0.0/0", 1, None).covers(&rule("10.0.0.0/8", 1, None)));
+        let egress = FailsafeRule { direction: Direction::Egress, ..ssh.clone() };
+        assert!(!ssh.covers(&egress) && !egress.covers(&ssh));
     }
 }

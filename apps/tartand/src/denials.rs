@@ -47,7 +47,7 @@ impl DenialLog {
         let (mut logged, mut for_peers): (Vec<Denial>, Vec<String>) = Default::default();
         log.drain(|packet| {
             if !packet.is_logged {
-                self.heard.note(world, &packet, moment);
+                self.heard.record(world, &packet, moment);
                 if written < MOST_LINES
                     && let Some(line) = query::report_logged_for_peer(world, &packet)
                 {

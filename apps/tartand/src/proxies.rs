@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tartan_decide::{CacheInvalidation, RefusedCall, Update, query};
+use tartan_decide::{CacheInvalidation, RefusedRequest, Update, query};
 use tartan_model::{AttachmentKey, Endpoint};
 
 use crate::authorizer::Authorizer;
@@ -97,7 +97,7 @@ impl Proxies {
             return;
         }
         let looks = self.look_at.take_if(|at| now >= *at).is_some();
-        let pods: Wanted<'_> = query::proxied(state.world()).map(|pod| (&pod.key, pod)).collect();
+        let pods: Wanted<'_> = query::proxied_pods(state.world()).map(|pod| (&pod.key, pod)).collect();
         let closed = self.close_others(&pods, looks);
         let unserved = self.unserved(&pods, looks);
         for key in closed {
@@ -138,13 +138,13 @@ impl Proxies {
     }
 
     /// What proxies were told to refuse; times are counted from `start`.
-    pub(crate) fn refused_calls(&self, start: Instant) -> Vec<RefusedCall> {
+    pub(crate) fn refused_calls(&self, start: Instant) -> Vec<RefusedRequest> {
         self.authorizer.refused(start)
     }
 
     /// Whether it matters that proxies are silent: rules ask about requests.
     pub(crate) fn has_silent(&self, state: &NodeState, now: Instant) -> bool {
-        !self.silent(now).is_empty() && query::asks_about_calls(state.world())
+        !self.silent(now).is_empty() && query::has_request_rules(state.world())
     }
 
     /// The pods whose proxies should have asked about something by now, and have not.

@@ -121,7 +121,7 @@ pub enum PolicyRow {
     #[serde(rename = "judged")]
     AddressBinding(AddressBinding),
     /// The address of a local pod.
-    Own(Own),
+    Own(LocalPodAddress),
     /// The MAC address of a bridged pod whose policies are in this table. Stray frames (broadcasts and other frames not
     /// addressed to the receiving pod) are dropped unless their sender has such a row.
     Station(Mac),
@@ -250,7 +250,7 @@ pub struct AddressBinding {
 
 /// The address of a local pod, with flags for the table's static rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Own {
+pub struct LocalPodAddress {
     /// The pod's address.
     pub address: IpAddr,
     /// True if policies apply to the pod in at least one direction. Packets that conntrack cannot assign to a
@@ -278,7 +278,7 @@ pub enum PolicyKey {
     /// The key of an [`AddressBinding`].
     #[serde(rename = "judged")]
     AddressBinding(IpAddr, Direction),
-    /// The key of a local pod's address ([`Own`]).
+    /// The key of a local pod's address ([`LocalPodAddress`]).
     Own(IpAddr),
     /// The key of a [`PolicyRow::Station`].
     Station(Mac),

@@ -17,7 +17,7 @@ pub(crate) fn network_of(world: &World, address: IpAddr) -> Option<&Network> {
 
 /// Returns the network of a pod's address. Falls back to the pools, because a pod that has moved may have an address in
 /// a block without an owner.
-pub(crate) fn network_over(world: &World, address: IpAddr) -> Option<&Network> {
+pub(crate) fn network_containing(world: &World, address: IpAddr) -> Option<&Network> {
     network_of(world, address).or_else(|| world.networks.containing(address))
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn node_of(world: &World, address: IpAddr) -> Option<NodeId> {
 }
 
 /// Returns the node that itself has an address: on the underlay, in one of its blocks, or on another known link.
-pub(crate) fn node_at(world: &World, address: IpAddr) -> Option<NodeId> {
+pub(crate) fn node_with_address(world: &World, address: IpAddr) -> Option<NodeId> {
     let has_it = |node: &Node| node.all_addresses().any(|other| other == address);
     let outer = world.peers.iter().find(|node| has_it(node)).map(|node| node.id);
     let own = || world.local.node().filter(has_it).map(|node| node.id);
@@ -54,7 +54,7 @@ fn node_with_unpublished_address(world: &World, address: IpAddr) -> Option<NodeI
 }
 
 /// Returns the node addresses that are known from this node's router links and from HostEndpoints.
-pub(crate) fn addresses_by_link(world: &World) -> BTreeMap<IpAddr, NodeId> {
+pub(crate) fn unpublished_addresses(world: &World) -> BTreeMap<IpAddr, NodeId> {
     let own = world.local.router_link_addresses().map(|address| (address, world.local.id()));
     let known = world.policy.hosts().all();
     if known.is_empty() {
@@ -91,7 +91,7 @@ pub(crate) fn is_own_address(world: &World, address: IpAddr) -> bool {
     let uplink = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
     let outer = uplink.chain(world.local.router_links().iter().flat_map(|link| &link.addresses));
     let mut all =
-        blocks.flat_map(|(_, block)| inner_addresses(block)).chain(outer.map(InterfaceAddress::address));
+        blocks.flat_map(|(_, block)| node_addresses_in(block)).chain(outer.map(InterfaceAddress::address));
     all.any(|own| own == address)
 }
 
@@ -110,6 +110,6 @@ fn node_in_segment(world: &World, address: IpAddr) -> Option<NodeId> {
 }
 
 /// Returns the two addresses of a block that belong to the node: its own address and the gateway.
-pub(crate) fn inner_addresses(block: &Cidr) -> [IpAddr; 2] {
+pub(crate) fn node_addresses_in(block: &Cidr) -> [IpAddr; 2] {
     [tartan_ipam::own_address(block), tartan_ipam::gateway(block)]
 }

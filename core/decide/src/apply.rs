@@ -59,7 +59,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         // Other nodes, networks, and the objects that configure them.
         Update::Node(id, node) => cluster::set_node(world, id, node),
         Update::PathState(peer, path, state) => cluster::set_path_state(world, peer, path, state),
-        Update::Seal(peer, state) => {
+        Update::PeerEncryption(peer, state) => {
             dirty(world.peers.set_encryption_state(peer, state).then_some(Scope::Peer(peer)))
         }
         Update::Network(name, network) => {
@@ -106,7 +106,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::Namespace(name, namespace) => pods::set_namespace(world, &name, namespace),
         Update::Pod(name, pod) => pods::set_pod(world, &name, pod),
         Update::ServiceAccount(name, labels) => pods::set_service_account(world, &name, labels),
-        Update::Running(name, addresses) => {
+        Update::RunningPod(name, addresses) => {
             // This only influences which address the next pod gets.
             world.workloads.set_running(name, addresses);
             Effects::default()
@@ -131,33 +131,33 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             world.ipam.cancel_return(network.clone(), block);
             dirty([Scope::Network(network)])
         }
-        Update::Held(network, block) => {
+        Update::RestoredBlock(network, block) => {
             world.ipam.restore_held(network.clone(), block);
             dirty([Scope::Network(network)])
         }
-        Update::Left => Effects { records: world.ipam.drop_held(), dirty: world.scopes() },
-        Update::Released(network, block, address) => {
+        Update::LeftCluster => Effects { records: world.ipam.drop_held(), dirty: world.scopes() },
+        Update::RestoredRelease(network, block, address) => {
             world.ipam.restore_released(&network, block, address);
             Effects::default()
         }
-        Update::Rested(released) => allocations::end_cooldown(world, released),
+        Update::CooldownEnded(released) => allocations::end_cooldown(world, released),
         Update::Waiting(requests) => allocations::set_waiting(world, requests),
         Update::Reserving(reservations) => allocations::set_reserving(world, reservations),
         Update::LendsAddresses => all_dirty_if(world.ipam.enable_lending(), world),
         Update::Lend(loan) => allocations::lend(world, &loan),
-        Update::Unlend(loan) => allocations::end_loan(world, &loan),
+        Update::LoanEnded(loan) => allocations::end_loan(world, &loan),
         Update::Borrowed(loan) => allocations::borrow(world, loan),
 
         // Interfaces on this node.
         Update::Attach(attach) => interfaces::add(world, attach)?,
         Update::Added(key) => interfaces::finish_adding(world, &key),
-        Update::Restored(endpoint) => interfaces::restore(world, endpoint),
+        Update::RestoredEndpoint(endpoint) => interfaces::restore(world, endpoint),
         Update::Described(key, description) => interfaces::describe(world, key, description),
-        Update::Entered(key, netns, interface) => interfaces::edit(world, key, |endpoint| {
+        Update::MovedIntoContainer(key, netns, interface) => interfaces::edit(world, key, |endpoint| {
             (endpoint.netns, endpoint.inside) = (netns, Some(interface));
         }),
         Update::Detach(key) => interfaces::begin_leaving(world, key),
-        Update::Shut(key) => interfaces::remove(world, key),
+        Update::InterfaceDown(key) => interfaces::remove(world, key),
     })
 }
 

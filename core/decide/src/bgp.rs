@@ -80,7 +80,7 @@ impl BgpPeer {
 
 /// The local information needed to turn a learned prefix into a kernel route, regardless of which peer announced it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RouteFacts {
+pub struct LearnedRouteContext {
     /// For each pod range, the source address that this node uses for its own traffic to that range.
     sources: Vec<(Cidr, IpAddr)>,
     /// The MTUs of nodes whose MTU is smaller than this node's, by node address.
@@ -89,7 +89,7 @@ pub struct RouteFacts {
     encrypted: Vec<(Cidr, u8)>,
 }
 
-impl RouteFacts {
+impl LearnedRouteContext {
     /// Returns true if a learned route to this prefix would make pod traffic bypass encryption. Such a route is not
     /// installed.
     pub fn bypasses_encryption(&self, dst: &Cidr) -> bool {
@@ -162,7 +162,7 @@ pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
 
 /// Returns true if external routers can fail over to other nodes for some of this node's prefixes, namely the Service
 /// ranges.
-pub fn has_bgp_stand_in(world: &World) -> bool {
+pub fn has_bgp_failover(world: &World) -> bool {
     let has_router = bgp_routers(world).next().is_some();
     has_router && world.peers.iter().next().is_some() && announced_services(world).next().is_some()
 }
@@ -197,7 +197,7 @@ pub fn bgp_blocks_of(world: &World, node: &NodeId) -> Vec<(Cidr, NextHop)> {
 }
 
 /// Collects the information needed to turn learned prefixes into kernel routes.
-pub fn route_facts(world: &World) -> RouteFacts {
+pub fn learned_route_context(world: &World) -> LearnedRouteContext {
     let mut sources = Vec::new();
     for (network, _) in world.networks.with_bgp(&world.local) {
         let source = |pool: &Pool| Some((pool.cidr(), world.ipam.source(&network.name, pool.family())?));
@@ -214,7 +214,7 @@ pub fn route_facts(world: &World) -> RouteFacts {
         Encryption::Preferred => Some((pool.cidr(), pool.block_size().saturating_add(1))),
         Encryption::Required => Some((pool.cidr(), 0)),
     });
-    RouteFacts { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
+    LearnedRouteContext { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
 }
 
 /// Converts a network's BGP role (RFC 9234) to the speaker's type.
@@ -269,7 +269,7 @@ mod tests {
     fn learned_route_gets_source_address_and_next_hop_mtu() {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let small: Mtu = 1400.try_into().unwrap();
-        let facts = RouteFacts {
+        let facts = LearnedRouteContext {
             sources: vec![("10.244.0.0/16".parse().unwrap(), address("10.244.0.0"))],
             mtus: BTreeMap::from([(address("192.0.2.2"), small)]),
             encrypted: Vec::new(),

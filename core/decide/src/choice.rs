@@ -26,7 +26,7 @@ pub struct Decision {
     /// This node's desired entry in the store.
     pub publish: Option<Node>,
     /// The desired entry in the store for a pod interface on this node.
-    pub record: Option<PublishedEndpoint>,
+    pub published_endpoint: Option<PublishedEndpoint>,
     /// Problems and warnings to report to the user.
     pub conditions: Vec<Condition>,
 }

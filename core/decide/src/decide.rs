@@ -30,7 +30,9 @@ pub fn decide(world: &World, scope: &Scope) -> Decision {
         Scope::Node => decide_node(world),
         Scope::Network(name) => decide_network(world, name),
         Scope::Peer(id) => decide_peer(world, id),
-        Scope::Endpoint(key) => Decision { record: to_publish(world, key), ..decide_endpoint(world, key) },
+        Scope::Endpoint(key) => {
+            Decision { published_endpoint: to_publish(world, key), ..decide_endpoint(world, key) }
+        }
         Scope::Policy
         | Scope::HostEndpoint(_)
         | Scope::AddressSet(_)
@@ -106,9 +108,9 @@ fn decide_node(world: &World) -> Decision {
         publish: own.filter(|_| world.local.uplink().is_some()),
         conditions: no_uplink
             .chain(egress::too_many_ranges(world))
-            .chain(warnings::idle_policies(world))
+            .chain(warnings::unenforced_policies(world))
             .chain(warnings::current(world).iter().cloned())
-            .chain(gaps::idle_bgp(world))
+            .chain(gaps::object_warnings(world))
             .chain(pools::overlapping_pools(world))
             .collect(),
         ..Decision::default()
@@ -318,7 +320,7 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     let networks = endpoint.addresses.iter().zip(&endpoint.blocks).map(network_of).collect();
     let awaits_labels = open && containers::awaits_labels(world, &endpoint);
     EndpointChoice {
-        is_receiver: table::is_receiver(world, &endpoint),
+        is_receiver: table::evaluates_stray_frames(world, &endpoint),
         endpoint,
         mtu,
         may_take_sleeve,

@@ -41,7 +41,7 @@ mod workloads;
 mod world;
 
 pub use bgp::gaps::SessionGap;
-pub use bgp::{BgpPeer, RouteFacts};
+pub use bgp::{BgpPeer, LearnedRouteContext};
 pub use choice::{
     Bridge, Choice, Claim, Decision, EndpointChoice, NetworkChoice, NodeChoice, PeerChoice, PeerRoutes,
     PeerStations, PodNetwork, RetriedPath, SegmentChoice,
@@ -49,24 +49,24 @@ pub use choice::{
 pub use condition::Condition;
 pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
 pub use ipam::request::{AddressRequest, Reservation};
-pub use ipam::state::{Allocations, Loan, ReleasedAddress};
+pub use ipam::state::{AddressInBlock, Allocations, Loan};
 pub use local::LocalNode;
-pub use lower::endpoint::inside;
+pub use lower::endpoint::rows_inside_pod;
 pub use lower::{GATEWAY_IPV4, GATEWAY_IPV6, is_learned, is_retried, lower};
 pub use networks::conflict::{Conflict, MAX_POOLS};
 pub use networks::egress::EgressRules;
 pub use networks::state::Networks;
 pub use objects::Objects;
-pub use paths::Seal;
+pub use paths::PeerEncryption;
 pub use paths::sleeve::{SleevePeer, SleeveSetup};
 pub use peers::Peers;
 pub use policy::state::PolicyState;
-pub use query::check::Sides;
-pub use query::denials::{Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE};
-pub use query::explain::{Unexplained, Ways};
+pub use query::check::ObservedRows;
+pub use query::denials::{Denials, MAX_DENIALS, MAX_DENIALS_PER_SOURCE};
+pub use query::explain::{ExplainError, RoutingState};
 pub use query::forecast::Forecast;
-pub use query::proxy::{Lasts, ProxyAnswer, ProxyQuestion, RefusedCall};
-pub use query::report::Probed;
+pub use query::proxy::{AnswerLifetime, ProxyAnswer, ProxyQuestion, RefusedRequest};
+pub use query::report::ProbeSummary;
 pub use refused::Refused;
 pub use scope::Scope;
 pub use segment::Station;

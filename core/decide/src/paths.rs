@@ -23,7 +23,7 @@ pub(crate) struct Traffic<'a> {
 
 /// The state of encryption with one peer, as the tunnel reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seal {
+pub struct PeerEncryption {
     /// The cipher in the sleeve, or `None` until the two nodes have agreed on keys.
     pub sleeve: Option<Cipher>,
     /// The reason why the nodes have no keys.
@@ -217,7 +217,7 @@ fn why_unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Op
 }
 
 /// Returns the reason why packets to a peer cannot be encrypted, if encryption is enabled.
-pub(crate) fn plain_reason(world: &World, peer: &Node) -> Option<Reason> {
+pub(crate) fn why_not_encrypted(world: &World, peer: &Node) -> Option<Reason> {
     if world.networks.is_encrypted() { why_unencrypted(world, peer, Path::Sleeve, &[]) } else { None }
 }
 
@@ -225,14 +225,14 @@ pub(crate) fn plain_reason(world: &World, peer: &Node) -> Option<Reason> {
 pub fn sent_in_the_clear(world: &World, peer: &Node) -> Option<Reason> {
     let is_plain = world.networks.encryption() == Encryption::Preferred
         && cipher_of(world, &peer.id, Path::Vxlan).is_none();
-    plain_reason(world, peer).filter(|_| is_plain)
+    why_not_encrypted(world, peer).filter(|_| is_plain)
 }
 
 /// Returns the reason why there are no keys for a peer although encryption is required. Packets to that peer are
 /// dropped.
 pub fn missing_keys(world: &World, peer: &NodeId) -> Option<Reason> {
     let peer = world.peers.get(peer).filter(|_| world.networks.encryption() == Encryption::Required)?;
-    plain_reason(world, peer)
+    why_not_encrypted(world, peer)
 }
 
 /// Returns the reason why encrypted packets to a peer fall back from VXLAN with IPsec to the sleeve. NAT between the

@@ -7,7 +7,7 @@ use tartan_model::{Node, NodeId, Path, PathFault};
 use tartan_paths::PathState;
 
 use crate::maps::put;
-use crate::{LocalNode, Record, Seal};
+use crate::{LocalNode, PeerEncryption, Record};
 
 /// The nodes in the store. A peer is any node other than the local one.
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct Peers {
     /// Packet loss and MTU limits that probes or the sleeve have detected.
     path_states: BTreeMap<(NodeId, Path), PathState>,
     /// The state of encryption with each peer.
-    encryption_states: BTreeMap<NodeId, Seal>,
+    encryption_states: BTreeMap<NodeId, PeerEncryption>,
 }
 
 impl Peers {
@@ -85,7 +85,7 @@ impl Peers {
         self.silent().take(Node::MAX_UNREACHABLE).collect()
     }
 
-    pub(crate) fn encryption_state(&self, peer: &NodeId) -> Option<&Seal> {
+    pub(crate) fn encryption_state(&self, peer: &NodeId) -> Option<&PeerEncryption> {
         self.encryption_states.get(peer)
     }
 
@@ -124,7 +124,7 @@ impl Peers {
     }
 
     /// Returns true if the state changed.
-    pub(crate) fn set_encryption_state(&mut self, peer: NodeId, state: Option<Seal>) -> bool {
+    pub(crate) fn set_encryption_state(&mut self, peer: NodeId, state: Option<PeerEncryption>) -> bool {
         put(&mut self.encryption_states, peer, state)
     }
 

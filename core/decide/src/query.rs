@@ -13,7 +13,8 @@ pub(crate) mod topology;
 
 pub use crate::bgp::gaps::{bgp_warnings, bypassed_filters, missing_session, missing_sessions};
 pub use crate::bgp::{
-    bgp_blocks_of, bgp_peers, bgp_prefixes, bgp_speaker, has_bgp_stand_in, route_facts, routers_off_uplink,
+    bgp_blocks_of, bgp_peers, bgp_prefixes, bgp_speaker, has_bgp_failover, learned_route_context,
+    routers_off_uplink,
 };
 pub use crate::containers::{
     addresses_named, awaits_labels, docker_subnets, lacks_name_servers, name_servers, subnet_network,
@@ -22,21 +23,21 @@ pub use crate::decide::decide;
 pub use crate::ipam::blocks::pool_blocks;
 pub use crate::ipam::request::{admits, admits_pod};
 pub use crate::networks::conflict::conflicts;
-pub use crate::networks::pools::pools_beside_pod_cidrs;
+pub use crate::networks::pools::unused_pod_cidrs;
 pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};
 pub use crate::paths::sleeve::sleeve_setup;
 pub use crate::paths::{ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear};
 pub use crate::segment::{datapath, stations};
-pub use check::differences;
-pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_calls};
+pub use check::interface_differences;
+pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::explain;
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
     unmatched_selectors,
 };
-pub use proxy::{answer_proxy, asks_about_calls, proxied, reached_by_calls};
+pub use proxy::{answer_proxy, has_request_rules, pods_needing_proxy, proxied_pods};
 pub use report::{
-    added, desired_state, has_object, pods_without_interface, report_endpoints, report_ipam, report_networks,
-    report_nodes, report_peers, report_route, report_routes, report_uplink, worst,
+    add_result, desired_state, has_object, least_preferred, pods_without_interface, report_endpoints,
+    report_ipam, report_networks, report_nodes, report_peers, report_route, report_routes, report_uplink,
 };
 pub use survey::{has_staged_policies, with_staged};

@@ -19,7 +19,7 @@ use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_paths::PathState;
 
-use crate::{AddressRequest, Loan, ReleasedAddress, Reservation, Scope, Seal};
+use crate::{AddressInBlock, AddressRequest, Loan, PeerEncryption, Reservation, Scope};
 
 /// A change to the cluster, to this node or to its pods. Updates never describe the kernel objects that the agent
 /// manages.
@@ -59,7 +59,7 @@ pub enum Update {
     /// The measured state of a path to a peer: its packet loss and its MTU.
     PathState(NodeId, Path, PathState),
     /// The state of encryption with a peer, or `None` if the tunnel has no state for the peer any more.
-    Seal(NodeId, Option<Seal>),
+    PeerEncryption(NodeId, Option<PeerEncryption>),
     Network(NetworkName, Option<Network>),
     /// A network's `spec.egressToNode` setting, from a store that keeps it under a separate key.
     EgressToNode(NetworkName, Option<EgressToNode>),
@@ -95,7 +95,7 @@ pub enum Update {
     ServiceAccount(ServiceAccountName, Option<Labels>),
     /// The addresses that Kubernetes reports for a pod that runs on this node. The list is empty once the pod has
     /// ended.
-    Running(PodName, Vec<IpAddr>),
+    RunningPod(PodName, Vec<IpAddr>),
     /// A pod interface that a node has published, or `None` if the node withdrew it. The node may be the local one.
     Endpoint(NodeId, AttachmentKey, Option<PublishedEndpoint>),
     /// Replaces all pod interfaces that another node has published.
@@ -113,13 +113,13 @@ pub enum Update {
     /// The store did not release the block, because it already belongs to another node.
     NotReturned(NetworkName, Cidr),
     /// A block that this node owned before a restart, restored from the journal.
-    Held(NetworkName, Cidr),
+    RestoredBlock(NetworkName, Cidr),
     /// This node has left the cluster and gives up all its blocks.
-    Left,
+    LeftCluster,
     /// An address that was released before a restart, restored from the journal. The oldest release is sent first.
-    Released(NetworkName, Cidr, IpAddr),
+    RestoredRelease(NetworkName, Cidr, IpAddr),
     /// The cooldown of a released or reserved address has ended, so any pod may get the address.
-    Rested(ReleasedAddress),
+    CooldownEnded(AddressInBlock),
     /// Replaces the set of pods that wait for an address.
     Waiting(BTreeSet<AddressRequest>),
     /// Replaces the set of Docker address reservations that wait for a block or a borrowed address.
@@ -130,7 +130,7 @@ pub enum Update {
     /// See [`crate::Allocations::is_lent`].
     Lend(Loan),
     /// An address that this node lent to another node is free again.
-    Unlend(Loan),
+    LoanEnded(Loan),
     /// Another node has lent an address to this node.
     Borrowed(Loan),
 
@@ -140,15 +140,15 @@ pub enum Update {
     /// A pod's interface is completely set up, and the runtime is about to get its reply.
     Added(AttachmentKey),
     /// A pod interface from before a restart, restored from the journal.
-    Restored(Endpoint),
+    RestoredEndpoint(Endpoint),
     /// Docker or podman has reported the names and labels of a running container.
     Described(AttachmentKey, Description),
     /// Docker has moved an interface into its container. Carries the network namespace and the interface's name there.
-    Entered(AttachmentKey, NetnsPlace, IfName),
+    MovedIntoContainer(AttachmentKey, NetnsPlace, IfName),
     /// The container runtime requests the removal of a pod's interface (CNI DEL).
     Detach(AttachmentKey),
     /// An interface that is being removed is down in the kernel, or was never created. Its addresses can be released.
-    Shut(AttachmentKey),
+    InterfaceDown(AttachmentKey),
 }
 
 impl Update {
@@ -299,16 +299,16 @@ pub enum Record {
     /// An address was released. The order of these records decides which address is reused first.
     Released(NetworkName, Cidr, IpAddr),
     /// An address was released so long ago that its release no longer needs to be remembered.
-    Forgotten(NetworkName, Cidr, IpAddr),
+    ReleaseForgotten(NetworkName, Cidr, IpAddr),
     /// The number in the name of a network's bridge.
     Bridge(NetworkName, u32),
     /// The new policy epoch. Accepted connections are marked with the epoch, and are evaluated again when it changes.
     Epoch(u64),
     Uplink(Uplink),
     /// This node owns a block.
-    Held(NetworkName, Cidr),
+    BlockHeld(NetworkName, Cidr),
     /// This node has returned a block, or lost it to another node.
-    HeldNoMore(NetworkName, Cidr),
+    BlockGivenUp(NetworkName, Cidr),
     /// The packet loss detected on a kernel path (direct or VXLAN) to a peer. `None` if the path has recovered or the
     /// peer was removed.
     PathFault(NodeId, Path, Option<PathFault>),

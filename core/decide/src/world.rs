@@ -7,8 +7,8 @@ use tartan_policy::CacheInvalidation;
 
 use crate::policy::state::PolicyInputs;
 use crate::{
-    Allocations, Decision, Effects, LocalNode, Networks, Objects, Peers, PolicyState, Refused,
-    ReleasedAddress, Reservation, Scope, Update, Workloads, apply, decide,
+    AddressInBlock, Allocations, Decision, Effects, LocalNode, Networks, Objects, Peers, PolicyState,
+    Refused, Reservation, Scope, Update, Workloads, apply, decide,
 };
 
 /// The agent's knowledge, divided into parts with private fields.
@@ -55,7 +55,7 @@ impl World {
     }
 
     /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until
-    /// [`Update::Rested`] ends the reservation. Returns the reservation, and the address with the prefix length that
+    /// [`Update::CooldownEnded`] ends the reservation. Returns the reservation, and the address with the prefix length that
     /// the container's interface will have.
     ///
     /// # Errors
@@ -65,14 +65,14 @@ impl World {
     pub fn reserve(
         &mut self,
         wanted: &Reservation,
-    ) -> Result<(ReleasedAddress, InterfaceAddress, Effects), Refused> {
+    ) -> Result<(AddressInBlock, InterfaceAddress, Effects), Refused> {
         apply::reserve(self, wanted)
     }
 
     /// Returns and clears the changes that invalidate the agent's cached answers to authorization requests from
     /// proxies.
-    pub fn take_touched(&mut self) -> CacheInvalidation {
-        self.policy.take_touched()
+    pub fn take_invalidation(&mut self) -> CacheInvalidation {
+        self.policy.take_invalidation()
     }
 
     /// Computes the desired state of a scope. The decision for an unknown scope is empty.

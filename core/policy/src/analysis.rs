@@ -54,7 +54,7 @@ pub struct Party {
 /// A survey is the input of an analysis: one set of policies, and all parties that they may apply to.
 pub struct Survey<'a, K> {
     /// The policies to analyze.
-    pub book: &'a Rulebook<K>,
+    pub rulebook: &'a Rulebook<K>,
     /// All clients and servers to consider. Their names are unique.
     pub parties: &'a [Party],
     /// Given a client address and a server address, returns the ends at which policy is evaluated.

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use tartan_decide::{CacheInvalidation, RefusedCall};
+use tartan_decide::{CacheInvalidation, RefusedRequest};
 use tartan_model::AttachmentKey;
 use tartand::authorizer::Authorizer;
 
@@ -55,7 +55,7 @@ impl Authorizer for FakeAuthorizer {
         false
     }
 
-    fn refused(&self, _: Instant) -> Vec<RefusedCall> {
+    fn refused(&self, _: Instant) -> Vec<RefusedRequest> {
         Vec::new()
     }
 }

@@ -34,7 +34,7 @@ impl SocketApi {
         let forecast = Forecast::new(&before, &after, &connections);
         drop((before, after));
         trim_heap();
-        let Forecast { verdicts, connections, left_out } = forecast;
+        let Forecast { verdicts, connections, skipped_groups: left_out } = forecast;
         Ok(Plan { verdicts, connections, left_out, ..plan })
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use tartan_decide::{CacheInvalidation, Lasts, ProxyAnswer, ProxyQuestion};
+use tartan_decide::{AnswerLifetime, CacheInvalidation, ProxyAnswer, ProxyQuestion};
 use tartan_model::AttachmentKey;
 
 /// The most answers that are kept; all go when there are more.
@@ -64,7 +64,7 @@ impl<W> Answers<W> {
     /// nothing has changed since the question was asked.
     pub(super) fn put(&mut self, number: u64, question: &ProxyQuestion, answer: &Arc<ProxyAnswer>) -> Vec<W> {
         let question = without_port(question);
-        if number == self.number && answer.lasts() != Lasts::Once {
+        if number == self.number && answer.lifetime() != AnswerLifetime::ThisConnection {
             if self.known.len() >= MOST_ANSWERS {
                 self.known.clear();
             }
@@ -80,7 +80,8 @@ impl<W> Answers<W> {
             CacheInvalidation::All => self.known.clear(),
             CacheInvalidation::Addresses(addresses) => self.known.retain(|question, answer| {
                 let ends = [question.client, question.server.ip()];
-                answer.lasts() == Lasts::WhileEndsStay && !ends.iter().any(|end| addresses.contains(end))
+                answer.lifetime() == AnswerLifetime::UntilEndpointsChange
+                    && !ends.iter().any(|end| addresses.contains(end))
             }),
         }
     }
@@ -105,12 +106,12 @@ mod tests {
         ProxyQuestion {
             proxy: AttachmentKey { container: pod.parse().unwrap(), interface: "eth0".parse().unwrap() },
             client: client.parse().unwrap(),
-            is_origin: false,
+            is_original_client: false,
             client_port,
             server: "10.244.0.2:80".parse().unwrap(),
             principal: String::new(),
             own_principal: String::new(),
-            forwarded: String::new(),
+            forwarded_principal: String::new(),
         }
     }
 

@@ -12,7 +12,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tartan_decide::{CacheInvalidation, ProxyAnswer, ProxyQuestion, RefusedCall};
+use tartan_decide::{CacheInvalidation, ProxyAnswer, ProxyQuestion, RefusedRequest};
 use tartan_model::AttachmentKey;
 
 pub use thread::AuthorizerThread;
@@ -41,5 +41,5 @@ pub trait Authorizer: Send + Sync {
     fn has_asked(&self, pod: &AttachmentKey) -> bool;
 
     /// What was refused of late; times are counted from `start`.
-    fn refused(&self, start: Instant) -> Vec<RefusedCall>;
+    fn refused(&self, start: Instant) -> Vec<RefusedRequest>;
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use tartan_decide::{RefusedCall, Step};
+use tartan_decide::{RefusedRequest, Step};
 use tartan_objects::call::HttpRequest;
 
 /// How many kinds of calls are kept, and how many of one client. The oldest are forgotten first.
@@ -54,11 +54,20 @@ impl RefusedCalls {
     }
 
     /// All of them; times are counted from `start`.
-    pub(super) fn since(&self, start: Instant) -> Vec<RefusedCall> {
+    pub(super) fn since(&self, start: Instant) -> Vec<RefusedRequest> {
         let row = |(kind, Count { by, count, first, last }): (&Kind, &Count)| {
             let Kind { client, server, http, account } = kind.clone();
             let [first, last] = [first, last].map(|at| at.saturating_duration_since(start));
-            RefusedCall { client, server, http, account, by: by.clone(), count: *count, first, last }
+            RefusedRequest {
+                client,
+                server,
+                http,
+                account,
+                denied_by: by.clone(),
+                count: *count,
+                first,
+                last,
+            }
         };
         self.0.iter().map(row).collect()
     }

@@ -9,7 +9,8 @@ use std::time::Instant;
 
 use tartan_authz::{Answer, Check, Judge, Reply, Server};
 use tartan_decide::{
-    CacheInvalidation, Lasts, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest, RefusedCall, Step,
+    AnswerLifetime, CacheInvalidation, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
+    RefusedRequest, Step,
 };
 use tartan_kernel::{ClientLookup, KernelError};
 use tartan_model::{AttachmentKey, Verdict};
@@ -111,7 +112,7 @@ impl Authorizer for AuthorizerThread {
         self.judge.state().pods.values().any(|other| other.key == *pod && other.has_asked)
     }
 
-    fn refused(&self, start: Instant) -> Vec<RefusedCall> {
+    fn refused(&self, start: Instant) -> Vec<RefusedRequest> {
         self.judge.state().refused.since(start)
     }
 }
@@ -145,12 +146,12 @@ impl ProxyJudge {
         let question = ProxyQuestion {
             proxy,
             client: client.ip(),
-            is_origin: false,
+            is_original_client: false,
             client_port: client.port(),
             server,
             principal,
             own_principal,
-            forwarded,
+            forwarded_principal: forwarded,
         };
         Some(Request { question, http, since })
     }
@@ -177,7 +178,9 @@ impl ProxyJudge {
                 let (judge, answer, port) = (judge.clone(), answer.clone(), asked.client_port);
                 // The event loop has other things to do.
                 reply.resume(move |reply| match &*answer {
-                    ProxyAnswer::Calls { lasts: Lasts::Once, .. } if request.question.client_port != port => {
+                    ProxyAnswer::Rules { lifetime: AnswerLifetime::ThisConnection, .. }
+                        if request.question.client_port != port =>
+                    {
                         judge.ask_alone(request, reply);
                     }
                     answer => judge.conclude(request, reply, answer),
@@ -206,7 +209,7 @@ impl ProxyJudge {
             ProxyAnswer::Unknown => Answer::Unavailable,
             ProxyAnswer::OwnNode => match self.origin(&request.question) {
                 Ok(Some(client)) => {
-                    let question = ProxyQuestion { client, is_origin: true, ..request.question };
+                    let question = ProxyQuestion { client, is_original_client: true, ..request.question };
                     return self.look_up(Request { question, ..request }, reply);
                 }
                 // Anybody whose address was translated may have opened it, and called another port than the proxy says.
@@ -227,7 +230,7 @@ impl ProxyJudge {
                 self.note_refused(&request, Some(account.as_str()), None);
                 Answer::Deny(format!("a certificate of {account}"))
             }
-            ProxyAnswer::Calls { calls, by_istio, .. } => {
+            ProxyAnswer::Rules { rules: calls, by_istio, .. } => {
                 let http = request.http.as_ref().map(NormalizedRequest::from);
                 match calls.evaluate(&ProxyRequest { http, by_istio: *by_istio }) {
                     (Verdict::Allow, step) => Answer::Allow(rule_of(step)),

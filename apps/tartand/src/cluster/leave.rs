@@ -162,7 +162,7 @@ impl ClusterSync {
             warn!("{stays}");
         }
         // It has no earlier blocks to go back to.
-        state.apply(Update::Left);
+        state.apply(Update::LeftCluster);
         reply.send(Ok(Left {
             node: state.world().local.name().to_string(),
             blocks,

@@ -161,7 +161,7 @@ impl ClusterSync {
         if let Scope::Endpoint(key) = scope
             && state.world().local.in_sync()
         {
-            self.endpoints.entry(key.clone()).or_default().set_desired(decision.record.take());
+            self.endpoints.entry(key.clone()).or_default().set_desired(decision.published_endpoint.take());
         }
         if self.is_leaving() {
             return;

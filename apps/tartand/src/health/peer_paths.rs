@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tartan_decide::query::worst;
+use tartan_decide::query::least_preferred;
 use tartan_decide::{Choice, Decision};
 use tartan_model::{NodeId, Path};
 
@@ -19,7 +19,7 @@ impl PeerPaths {
             self.0.remove(peer);
             return None;
         };
-        let path = worst(&choice.routes).map(|it| (it.selected.path, it.selected.underlay.remote));
+        let path = least_preferred(&choice.routes).map(|it| (it.selected.path, it.selected.underlay.remote));
         let before = match self.0.get(peer) {
             Some((before, _)) if *before == path => return None,
             before => before.and_then(|(before, _)| *before),

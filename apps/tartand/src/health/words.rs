@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::PeerHealth;
-use tartan_decide::Probed;
+use tartan_decide::ProbeSummary;
 use tartan_model::{Family, NetworkName, NodeId, Path, SleeveEnd};
 use tartan_probe::{Health, Moment, TargetReport};
 
@@ -13,9 +13,9 @@ use crate::state::time_of;
 
 impl Prober {
     /// What probes tell of a peer.
-    pub(crate) fn probed(&self, peer: &NodeId, now: Moment) -> Probed {
+    pub(crate) fn probed(&self, peer: &NodeId, now: Moment) -> ProbeSummary {
         let rtt = self.engine().report(peer).filter_map(|target| target.rtt).max();
-        Probed {
+        ProbeSummary {
             health: word(self.engine().health(peer)),
             rtt_ms: rtt.map(millis),
             reason: self.path_errors(peer, now),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tartan_api::cni::{Add, Added};
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_decide::query::added;
+use tartan_decide::query::add_result;
 use tartan_decide::{AddressRequest, Attach, Choice, EndpointChoice, Phase, Refused, Scope, Update, query};
 use tartan_fault::{Point, reach};
 use tartan_model::{AttachmentKey, Mac, NameError, NetnsPlace, Runtime};
@@ -190,7 +190,7 @@ impl Pods {
         let is_recorded = state.attach(attach).map_err(|refused| refuse(add, &refused, state))?;
         if !is_recorded {
             // The next agent would take it for another program's.
-            state.apply(Update::Shut(add.key.clone()));
+            state.apply(Update::InterfaceDown(add.key.clone()));
             let reason = state.journal().failure().unwrap_or_default();
             return Err(failure(FailureCode::TryAgain, of_pod(add, reason)).into());
         }
@@ -354,7 +354,7 @@ fn next_stage(
             let links: Vec<_> =
                 [Some(&choice.endpoint.link), choice.bridge.as_ref()].into_iter().flatten().collect();
             kernel.kernel().sync_carrier(&links);
-            Ok(Next::Attached(added(&choice)))
+            Ok(Next::Attached(add_result(&choice)))
         }
     }
 }

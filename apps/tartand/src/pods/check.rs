@@ -4,8 +4,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use tartan_api::cni::Check;
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_decide::query::differences;
-use tartan_decide::{Choice, EndpointChoice, Scope, Sides};
+use tartan_decide::query::interface_differences;
+use tartan_decide::{Choice, EndpointChoice, ObservedRows, Scope};
 use tartan_kernel::KernelError;
 use tartan_reconcile::Dataplane;
 
@@ -70,6 +70,6 @@ fn compare(
     }
     let interface = choice.endpoint.interface().clone();
     let inside = kernel.kernel_ref().open_pod(netns, interface)?.read(&[])?.rows;
-    let sides = Sides { host: &kernel.view().observed().rows, inside: &inside };
-    Ok(differences(choice, sides, &check.listed))
+    let sides = ObservedRows { host: &kernel.view().observed().rows, inside: &inside };
+    Ok(interface_differences(choice, sides, &check.listed))
 }

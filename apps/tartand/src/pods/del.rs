@@ -74,9 +74,9 @@ impl Pods {
             let code = if missing.reason.is_some() { FailureCode::Kernel } else { FailureCode::TryAgain };
             return Err(failure(code, format!("pod {pod}: cannot shut it: {}", describe(&missing))));
         }
-        if !state.apply(Update::Shut(key.clone())) {
+        if !state.apply(Update::InterfaceDown(key.clone())) {
             // The next agent would bring the record back: its addresses are not free.
-            state.apply(Update::Restored(endpoint.clone()));
+            state.apply(Update::RestoredEndpoint(endpoint.clone()));
             state.apply(Update::Detach(key.clone()));
             let reason = state.journal().failure().unwrap_or_default();
             return Err(failure(FailureCode::TryAgain, format!("pod {pod}: it is shut, but {reason}")));

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_dataplane::NetnsRole;
-use tartan_decide::{EndpointChoice, inside};
+use tartan_decide::{EndpointChoice, rows_inside_pod};
 use tartan_model::{IfName, PodName};
 use tartan_reconcile::{Dataplane, Reconciler, Sweep};
 
@@ -22,7 +22,7 @@ pub(super) fn set_up(
     let interface = choice.endpoint.interface().clone();
     let mut pod = kernel.open_pod(netns, interface).map_err(|error| kernel_failure(&about, &error))?;
     let mut rows = Reconciler::new(NetnsRole::Pod);
-    rows.set_desired(&(), inside(choice).iter().cloned().collect());
+    rows.set_desired(&(), rows_inside_pod(choice).iter().cloned().collect());
     let outcome = rows.reconcile(&mut pod, Sweep::Now, Instant::now());
     outcome.map_err(|error| kernel_failure(&about, &error))?;
     match rows.all_out_of_sync().next() {

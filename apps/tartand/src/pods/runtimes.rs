@@ -130,7 +130,7 @@ impl Pods {
                         [Some(&endpoint.link), bridge.as_ref()].into_iter().flatten().collect();
                     kernel.kernel().sync_carrier(&links);
                     let interface = endpoint.interface().clone();
-                    state.apply(Update::Entered(key, endpoint.netns, interface));
+                    state.apply(Update::MovedIntoContainer(key, endpoint.netns, interface));
                     moved = true;
                 }
                 // Whoever watches Docker tells of it again.

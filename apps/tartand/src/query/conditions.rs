@@ -98,7 +98,7 @@ impl View<'_> {
 
     fn incomplete_pods(&self) -> impl Iterator<Item = Report> {
         let wanted =
-            self.state.world().workloads.endpoints().filter(|attached| attached.phase == Phase::Wanted);
+            self.state.world().workloads.endpoints().filter(|attached| attached.phase == Phase::InService);
         let incomplete =
             wanted.filter(|attached| !self.is_in_sync(&Scope::Endpoint(attached.endpoint.key.clone())));
         incomplete.map(|attached| {
@@ -363,7 +363,7 @@ impl View<'_> {
     /// Pods that clients reach past a proxy which should ask about them.
     fn silent_proxies(&self) -> impl Iterator<Item = Report> {
         let silent = self.proxies.silent(self.now);
-        let reached = query::reached_by_calls(self.state.world(), &silent, self.kernel.connections());
+        let reached = query::pods_needing_proxy(self.state.world(), &silent, self.kernel.connections());
         reached.into_iter().map(|(pod, port)| {
             let message = format!(
                 "connections reach pod {pod} on port {port}, but its proxy has not asked about any since this \

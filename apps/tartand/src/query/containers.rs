@@ -68,7 +68,7 @@ impl View<'_> {
 
     fn wanted_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
         let wanted =
-            self.state.world().workloads.endpoints().filter(|attached| attached.phase == Phase::Wanted);
+            self.state.world().workloads.endpoints().filter(|attached| attached.phase == Phase::InService);
         wanted.map(|attached| &attached.endpoint)
     }
 

@@ -19,7 +19,7 @@ impl View<'_> {
         let world = self.state.world();
         let time = |after| time_of(self.denials.start() + after);
         rows.extend(query::report_denials(world, self.denials.heard(), time));
-        rows.extend(query::report_refused_calls(
+        rows.extend(query::report_refused_requests(
             world,
             &self.proxies.refused_calls(self.denials.start()),
             time,

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
-use tartan_decide::{Ways, query};
+use tartan_decide::{RoutingState, query};
 use tartan_model::{Family, NetworkName, NodeId};
 
 use crate::cluster::ServiceTargets;
@@ -83,7 +83,7 @@ impl View<'_> {
     }
 }
 
-impl Ways for View<'_> {
+impl RoutingState for View<'_> {
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow> {
         self.routing.report_route_to(to, self.kernel)
     }

@@ -31,7 +31,7 @@ impl View<'_> {
     /// Pools in which kube-proxy may not expect pods. It then takes them for clients outside of the cluster (`--cluster-cidr`), and
     /// gives their packets to Services the node's address.
     pub(super) fn pools_beside_pod_cidrs(&self) -> impl Iterator<Item = Report> {
-        let pairs = query::pools_beside_pod_cidrs(self.state.world()).into_iter();
+        let pairs = query::unused_pod_cidrs(self.state.world()).into_iter();
         pairs.map(|(given, pool)| {
             let message = format!(
                 "pods get addresses of {pool}, but the cluster gives this node's pods {given} (podCIDRs): kube-proxy may hide \

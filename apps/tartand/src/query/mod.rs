@@ -14,7 +14,7 @@ use std::time::Instant;
 use tartan_api::mesh::{PasswordTest, PasswordTestFailure, PasswordTestRow};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{BgpPeerRow, EndpointRow, IpamRow, LeftBlock, MacRow, NodeRow, PeerRow, RouteRow};
-use tartan_decide::{Probed, Refused, Scope, Station, query};
+use tartan_decide::{ProbeSummary, Refused, Scope, Station, query};
 use tartan_model::{Endpoint, NetworkName, NodeId, NodeName, Path};
 use tartan_objects::object::ObjectKey;
 
@@ -77,7 +77,7 @@ impl View<'_> {
         let probed = |peer: &tartan_model::Node| {
             let probed = self.prober.probed(&peer.id, now);
             let reason = probed.reason.map(|error| self.cause_of_silence(&peer.id).unwrap_or(error));
-            Probed { reason, ..probed }
+            ProbeSummary { reason, ..probed }
         };
         let world = self.state.world();
         let rows =

@@ -128,7 +128,7 @@ impl BgpSpeaker {
         is_restarted: bool,
         now: Instant,
     ) -> Changes {
-        if is_leaving && !self.is_leaving && self.is_wanted() && query::has_bgp_stand_in(world) {
+        if is_leaving && !self.is_leaving && self.is_wanted() && query::has_bgp_failover(world) {
             self.withdraws_at = Some(now + DRAIN_TIME);
         }
         (self.is_dirty, self.is_leaving) = (false, is_leaving);
@@ -339,7 +339,7 @@ impl BgpSpeaker {
         (!links.is_empty()).then(|| PathsQuery {
             links,
             peers: self.peers.clone(),
-            facts: query::route_facts(world),
+            facts: query::learned_route_context(world),
             names: names(world).into_iter().map(|(address, name)| (address, name.clone())).collect(),
         })
     }

@@ -15,7 +15,7 @@ use std::time::Instant;
 use tartan_api::verb::{BgpPeerRow, RouteRow};
 use tartan_dataplane::{Route, Row};
 use tartan_decide::query::report_route;
-use tartan_decide::{RouteFacts, Scope, World, is_learned, query};
+use tartan_decide::{LearnedRouteContext, Scope, World, is_learned, query};
 use tartan_model::{Cidr, NodeId};
 use tartan_rib::{BestRoute, Refusal, Rib, Source, Update};
 use tracing::{debug, warn};
@@ -51,7 +51,7 @@ pub(crate) struct Routing {
     kept: BTreeMap<Cidr, Route>,
     /// Prefixes of which the kernel has to be told again.
     changed: Vec<Cidr>,
-    facts: RouteFacts,
+    facts: LearnedRouteContext,
     speaker: BgpSpeaker,
     /// What an earlier agent has left in the kernel is known.
     is_restored: bool,
@@ -68,7 +68,7 @@ impl Routing {
             rib: Rib::default(),
             kept: BTreeMap::new(),
             changed: Vec::new(),
-            facts: RouteFacts::default(),
+            facts: LearnedRouteContext::default(),
             speaker: BgpSpeaker::new(sink),
             is_restored: false,
             is_ready: false,
@@ -137,7 +137,7 @@ impl Routing {
         // Without an uplink the routes of before stay: it may come late.
         self.is_ready = self.is_restored && world.local.in_sync() && world.local.uplink().is_some();
         if self.is_ready && self.speaker.is_due(is_leaving, now) {
-            self.set_facts(query::route_facts(world));
+            self.set_facts(query::learned_route_context(world));
             let was_wanted = self.speaker.is_wanted();
             let is_restarted = self.was_forwarding || self.rib.routes().next().is_some();
             let Changes { restarted, updates } = self.speaker.update(world, is_leaving, is_restarted, now);
@@ -175,7 +175,7 @@ impl Routing {
         }
     }
 
-    fn set_facts(&mut self, facts: RouteFacts) {
+    fn set_facts(&mut self, facts: LearnedRouteContext) {
         if facts != self.facts {
             self.facts = facts;
             self.changed.extend(self.rib.routes().map(|(prefix, _)| *prefix));
@@ -213,7 +213,7 @@ impl Routing {
             if query::bgp_speaker(world).is_none() {
                 return (Vec::new(), obstacles);
             }
-            facts = query::route_facts(world);
+            facts = query::learned_route_context(world);
             let mut peers = query::bgp_peers(world);
             peers.retain(|_, peer| {
                 let obstacle = self.speaker.obstacle(peer);
@@ -315,7 +315,7 @@ impl Routing {
 }
 
 /// The routes to the blocks of other nodes that follow from what these publish.
-fn direct_routes(world: &World, facts: &RouteFacts) -> Vec<(Cidr, Route)> {
+fn direct_routes(world: &World, facts: &LearnedRouteContext) -> Vec<(Cidr, Route)> {
     let blocks = world.peers.iter().flat_map(|peer| query::bgp_blocks_of(world, &peer.id));
     blocks.map(|(prefix, next_hop)| (prefix, facts.route(prefix, next_hop.into()))).collect()
 }

@@ -8,7 +8,7 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::BgpRouteRow;
 use tartan_bgp::{PathReport, Rejection};
 use tartan_dataplane::NextHop;
-use tartan_decide::{BgpPeer, RouteFacts};
+use tartan_decide::{BgpPeer, LearnedRouteContext};
 use tartan_model::{Cidr, IfName, NodeName};
 
 use crate::reply::failure;
@@ -24,7 +24,7 @@ pub(crate) struct PathsQuery {
     /// The peers and what they may announce.
     pub(super) peers: BTreeMap<IpAddr, BgpPeer>,
     /// Tells which routes would bypass the encryption.
-    pub(super) facts: RouteFacts,
+    pub(super) facts: LearnedRouteContext,
     /// The names of the other nodes.
     pub(super) names: HashMap<IpAddr, NodeName>,
 }
@@ -152,7 +152,7 @@ mod tests {
         let query = PathsQuery {
             links: links.into_iter().map(link).collect(),
             peers: BTreeMap::from([(PEER.parse().unwrap(), peer)]),
-            facts: RouteFacts::default(),
+            facts: LearnedRouteContext::default(),
             names: HashMap::new(),
         };
         query.rows()

@@ -122,7 +122,7 @@ impl Journal {
         for StoredEndpoint { endpoint, adding } in endpoints {
             let key = endpoint.key.clone();
             let has_ended = was_rebooted && !is_there(&endpoint);
-            updates.push(Update::Restored(endpoint));
+            updates.push(Update::RestoredEndpoint(endpoint));
             if adding && !has_ended {
                 warn!("container {key}: its ADD or DEL was not finished; its interface is removed");
             }
@@ -182,8 +182,8 @@ impl Journal {
             matches!(
                 record,
                 Record::Bridge(..)
-                    | Record::Held(..)
-                    | Record::HeldNoMore(..)
+                    | Record::BlockHeld(..)
+                    | Record::BlockGivenUp(..)
                     | Record::Epoch(_)
                     | Record::Uplink(_)
                     | Record::PathFault(..)
@@ -338,9 +338,9 @@ fn entry_of(record: &Record) -> anyhow::Result<(String, Option<Vec<u8>>)> {
         Record::Released(network, block, address) => {
             (released_key(network, block, *address), Some(b"null".to_vec()))
         }
-        Record::Forgotten(network, block, address) => (released_key(network, block, *address), None),
-        Record::Held(network, block) => (held_key(network, block), Some(b"null".to_vec())),
-        Record::HeldNoMore(network, block) => (held_key(network, block), None),
+        Record::ReleaseForgotten(network, block, address) => (released_key(network, block, *address), None),
+        Record::BlockHeld(network, block) => (held_key(network, block), Some(b"null".to_vec())),
+        Record::BlockGivenUp(network, block) => (held_key(network, block), None),
         Record::Bridge(network, number) => {
             (format!("{BRIDGES}{network}"), Some(serde_json::to_vec(&Number { number: *number })?))
         }
@@ -370,7 +370,7 @@ fn held_key(network: &NetworkName, block: &Cidr) -> String {
 
 fn held(entry: &Entry) -> Option<Update> {
     let BlockKey { network, block } = entry.key.strip_prefix(HELD)?.parse().ok()?;
-    Some(Update::Held(network, block))
+    Some(Update::RestoredBlock(network, block))
 }
 
 fn bridge(entry: &Entry) -> Option<Update> {
@@ -397,7 +397,7 @@ fn epoch(entry: &Entry) -> Option<Update> {
 fn released(entry: &Entry) -> Option<Update> {
     let (block, address) = entry.key.strip_prefix(RELEASED)?.rsplit_once('/')?;
     let BlockKey { network, block } = block.parse().ok()?;
-    Some(Update::Released(network, block, address.parse().ok()?))
+    Some(Update::RestoredRelease(network, block, address.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn a_record_without_newer_fields_is_of_no_list_and_routes_everything() {
         let updates = restored(OLD);
-        let [Update::Restored(endpoint)] = updates.as_slice() else { unreachable!("{updates:?}") };
+        let [Update::RestoredEndpoint(endpoint)] = updates.as_slice() else { unreachable!("{updates:?}") };
         assert_eq!(endpoint.list, None);
         assert_eq!(
             endpoint.routes.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -446,7 +446,10 @@ mod tests {
     fn an_add_that_was_not_answered_is_detached() {
         let text = OLD.replacen('{', r#"{"adding": true, "#, 1);
         let updates = restored(&text);
-        assert!(matches!(updates.as_slice(), [Update::Restored(_), Update::Detach(_)]), "{updates:?}");
+        assert!(
+            matches!(updates.as_slice(), [Update::RestoredEndpoint(_), Update::Detach(_)]),
+            "{updates:?}"
+        );
     }
 
     #[test]
@@ -459,7 +462,7 @@ mod tests {
         });
         journal.begin_dels(keys.iter()).unwrap();
         let updates = journal.updates().unwrap();
-        let [Update::Restored(endpoint), Update::Detach(key)] = updates.as_slice() else {
+        let [Update::RestoredEndpoint(endpoint), Update::Detach(key)] = updates.as_slice() else {
             unreachable!("{updates:?}")
         };
         assert_eq!((&endpoint.key, key), (&keys[0], &keys[0]));
@@ -469,7 +472,7 @@ mod tests {
     fn a_record_is_read_as_it_was_written() {
         let folder = tempfile::tempdir().unwrap();
         let updates = restored(OLD);
-        let [Update::Restored(endpoint)] = updates.as_slice() else { unreachable!("{updates:?}") };
+        let [Update::RestoredEndpoint(endpoint)] = updates.as_slice() else { unreachable!("{updates:?}") };
         let mut endpoint = endpoint.clone();
         endpoint.list = "blue_1".parse().ok();
         endpoint.routes.truncate(1);
@@ -477,18 +480,18 @@ mod tests {
         journal.persist(vec![Record::Adding(endpoint.clone())]).unwrap();
         assert_eq!(journal.updates().unwrap().len(), 2);
         journal.persist(vec![Record::Endpoint(endpoint.clone())]).unwrap();
-        assert_eq!(journal.updates().unwrap(), [Update::Restored(endpoint)]);
+        assert_eq!(journal.updates().unwrap(), [Update::RestoredEndpoint(endpoint)]);
         let (network, block): (NetworkName, Cidr) = ("blue".parse().unwrap(), "10.0.0.0/24".parse().unwrap());
-        journal.persist(vec![Record::Held(network.clone(), block)]).unwrap();
-        assert_eq!(journal.updates().unwrap().first(), Some(&Update::Held(network.clone(), block)));
-        journal.persist(vec![Record::HeldNoMore(network.clone(), block)]).unwrap();
+        journal.persist(vec![Record::BlockHeld(network.clone(), block)]).unwrap();
+        assert_eq!(journal.updates().unwrap().first(), Some(&Update::RestoredBlock(network.clone(), block)));
+        journal.persist(vec![Record::BlockGivenUp(network.clone(), block)]).unwrap();
         let address = "10.0.0.9".parse().unwrap();
         journal.persist(vec![Record::Released(network, block, address)]).unwrap();
         let updates = journal.updates().unwrap();
-        let [_, Update::Released(network, block, address)] = updates.as_slice() else {
+        let [_, Update::RestoredRelease(network, block, address)] = updates.as_slice() else {
             unreachable!("{updates:?}")
         };
-        journal.persist(vec![Record::Forgotten(network.clone(), *block, *address)]).unwrap();
+        journal.persist(vec![Record::ReleaseForgotten(network.clone(), *block, *address)]).unwrap();
         assert_eq!(journal.updates().unwrap().len(), 1);
     }
 

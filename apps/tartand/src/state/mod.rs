@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use tartan_decide::{
-    Attach, CacheInvalidation, Condition, Decision, Effects, Phase, Refused, ReleasedAddress, Reservation,
+    AddressInBlock, Attach, CacheInvalidation, Condition, Decision, Effects, Phase, Refused, Reservation,
     Scope, Update, World,
 };
 use tartan_model::{AttachmentKey, InterfaceAddress};
@@ -31,7 +31,7 @@ pub struct NodeState {
     /// What cannot be done, by the scope that wants it.
     conditions: BTreeMap<Scope, Vec<Condition>>,
     /// Until when released addresses rest.
-    rests: BTreeMap<ReleasedAddress, Instant>,
+    rests: BTreeMap<AddressInBlock, Instant>,
     last_error: Option<String>,
     started: SystemTime,
     /// This tick allocated much more than it keeps; trim the heap at its end.
@@ -158,7 +158,7 @@ impl NodeState {
 
     /// Takes what has changed since the last time, as far as answers to proxies depend on it.
     pub(crate) fn take_touched(&mut self) -> CacheInvalidation {
-        self.world.take_touched()
+        self.world.take_invalidation()
     }
 
     /// Decides a scope and remembers what cannot be done of it.
@@ -207,7 +207,7 @@ impl NodeState {
 
     /// Whether an interface is to work and its runtime knows of it.
     pub(crate) fn is_wanted(&self, key: &AttachmentKey) -> bool {
-        self.world.workloads.endpoint(key).is_some_and(|attached| attached.phase == Phase::Wanted)
+        self.world.workloads.endpoint(key).is_some_and(|attached| attached.phase == Phase::InService)
     }
 
     /// Logs an error, and shows it as the last one.
@@ -228,17 +228,17 @@ impl NodeState {
 
     /// Has addresses be given again that have rested long enough.
     pub(crate) fn end_rests(&mut self, now: Instant) {
-        let rested: Vec<ReleasedAddress> =
+        let rested: Vec<AddressInBlock> =
             self.rests.extract_if(.., |_, until| now >= *until).map(|(address, _)| address).collect();
         for address in rested {
-            self.apply(Update::Rested(address));
+            self.apply(Update::CooldownEnded(address));
         }
     }
 
     /// Schedules what this tick could not do, and the rest of the addresses that it released.
     pub(crate) fn end_tick(&mut self, now: Instant) {
         self.journal.schedule_retry(now);
-        let resting = self.world.ipam.resting();
+        let resting = self.world.ipam.in_cooldown();
         self.rests.retain(|address, _| resting.contains(address));
         for address in resting {
             if !self.rests.contains_key(address) {

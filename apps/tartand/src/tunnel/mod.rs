@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tartan_dataplane::{Row, Rows};
-use tartan_decide::{PathState, Scope, Seal, SleeveSetup, Update, World, query};
+use tartan_decide::{PathState, PeerEncryption, Scope, SleeveSetup, Update, World, query};
 use tartan_handshake::Failure;
 use tartan_model::{Cipher, Encryption, IfName, NodeId, Path};
 
@@ -270,7 +270,7 @@ impl Tunnel {
             if mem::take(&mut peer.is_unsettled) {
                 self.backend.confirm(*id, peer.status.protection.revision);
             }
-            state.apply(Update::Seal(*id, peer.seal()));
+            state.apply(Update::PeerEncryption(*id, peer.seal()));
         }
     }
 
@@ -336,7 +336,7 @@ impl Peer {
     }
 
     /// How packets to it are encrypted; None if nothing was tried.
-    fn seal(&self) -> Option<Seal> {
+    fn seal(&self) -> Option<PeerEncryption> {
         let PeerStatus { protection, failure, .. } = &self.status;
         let is_encrypted = self.ipsec.as_ref().is_some_and(PeerIpsec::encrypts);
         let no_ipsec = match (&protection.send, &self.ipsec) {
@@ -348,12 +348,12 @@ impl Peer {
             ),
             (Some(_), Some(_)) => self.kernel_failure.clone(),
         };
-        let seal = Seal {
+        let seal = PeerEncryption {
             sleeve: protection.send.as_ref().map(|send| send.cipher),
             no_keys: failure.filter(|_| protection.send.is_none()).map(|failure| failure.to_string()),
             vxlan: is_encrypted.then_some(Cipher::Aes256Gcm).filter(|_| self.kernel_failure.is_none()),
             no_ipsec,
         };
-        Some(seal).filter(|seal| *seal != Seal::default())
+        Some(seal).filter(|seal| *seal != PeerEncryption::default())
     }
 }

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Instant;
 
 use proxy::{CHECK, OK, Proxy, UNAVAILABLE, field, framed, peer};
-use tartan_decide::{CacheInvalidation, Lasts, ProxyAnswer, ProxyQuestion, RequestRules};
+use tartan_decide::{AnswerLifetime, CacheInvalidation, ProxyAnswer, ProxyQuestion, RequestRules};
 use tartan_model::AttachmentKey;
 use tartand::authorizer::{Answered, Authorizer, AuthorizerThread, QuestionSink};
 use tartand::metrics::Metrics;
@@ -68,8 +68,8 @@ fn pod() -> AttachmentKey {
     AttachmentKey { container: "web".parse().unwrap(), interface: "eth0".parse().unwrap() }
 }
 
-fn allows(lasts: Lasts) -> ProxyAnswer {
-    ProxyAnswer::Calls { calls: RequestRules::default(), by_istio: false, lasts }
+fn allows(lasts: AnswerLifetime) -> ProxyAnswer {
+    ProxyAnswer::Rules { rules: RequestRules::default(), by_istio: false, lifetime: lasts }
 }
 
 /// A request of a client.
@@ -81,7 +81,7 @@ fn request(client: &str) -> Vec<u8> {
 
 #[test]
 fn the_event_loop_is_asked_again_when_something_has_changed() {
-    let setup = Setup::new(allows(Lasts::WhileEndsStay));
+    let setup = Setup::new(allows(AnswerLifetime::UntilEndpointsChange));
     let mut proxy = setup.proxy();
     assert!(!setup.authorizer.has_asked(&pod()));
     for _ in 0..3 {
@@ -104,7 +104,7 @@ fn the_event_loop_is_asked_again_when_something_has_changed() {
 
 #[test]
 fn what_depends_on_the_clients_port_is_asked_for_each_request() {
-    let setup = Setup::new(allows(Lasts::Once));
+    let setup = Setup::new(allows(AnswerLifetime::ThisConnection));
     let mut proxy = setup.proxy();
     for count in 1..4 {
         assert_eq!(proxy.check(&request("10.244.0.7")).0, OK);
@@ -130,7 +130,7 @@ fn without_an_answer_the_proxy_gets_an_error() {
 
 #[test]
 fn nothing_is_left_of_a_pod_that_is_closed() {
-    let setup = Setup::new(allows(Lasts::WhileEndsStay));
+    let setup = Setup::new(allows(AnswerLifetime::UntilEndpointsChange));
     let mut proxy = setup.proxy();
     assert_eq!(proxy.check(&request("10.244.0.7")).0, OK);
     setup.authorizer.close(&pod());

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
-    IdentityId, Own, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow, PolicyTable, PortClass,
-    Stage, StageVerdict,
+    IdentityId, LocalPodAddress, PeerSet, PeerSetEntry as Remote, PeerSetId, PeerTier, PolicyRow,
+    PolicyTable, PortClass, Stage, StageVerdict,
 };
 use tartan_dataplane::*;
 use tartan_model::{Family, IfName, Mtu};
@@ -134,7 +134,11 @@ fn want_policy(dice: &mut Dice) -> Vec<PolicyRow> {
         for address in some(dice, addresses) {
             let about = format!("pod {}", dice.roll(2));
             rows.push(PolicyRow::AddressBinding(AddressBinding { direction, address, identity: id, about }));
-            rows.push(PolicyRow::Own(Own { address, is_isolated: dice.is(), is_judged_to_node: dice.is() }));
+            rows.push(PolicyRow::Own(LocalPodAddress {
+                address,
+                is_isolated: dice.is(),
+                is_judged_to_node: dice.is(),
+            }));
         }
     }
     rows.extend(stages.into_iter().flat_map(|stage| want_host(dice, stage, &made)));

@@ -12,7 +12,7 @@ use crate::ipam::state::AllocationInputs;
 use crate::lower::endpoint::pod_address;
 use crate::update::dirty;
 use crate::{
-    AddressRequest, Effects, Loan, PolicyState, Refused, ReleasedAddress, Reservation, Scope, World,
+    AddressInBlock, AddressRequest, Effects, Loan, PolicyState, Refused, Reservation, Scope, World,
     containers, decide,
 };
 
@@ -61,7 +61,7 @@ pub(super) fn set_owner(
     Effects { dirty: scopes, records: record.into_iter().collect() }
 }
 
-pub(super) fn end_cooldown(world: &mut World, released: ReleasedAddress) -> Effects {
+pub(super) fn end_cooldown(world: &mut World, released: AddressInBlock) -> Effects {
     let dirty = address_scopes(world, &released.0);
     world.ipam.end_cooldown(released).map(|records| Effects { dirty, records }).unwrap_or_default()
 }
@@ -91,7 +91,7 @@ pub(super) fn set_reserving(world: &mut World, reservations: BTreeSet<Reservatio
 pub(crate) fn reserve(
     world: &mut World,
     wanted: &Reservation,
-) -> Result<(ReleasedAddress, InterfaceAddress, Effects), Refused> {
+) -> Result<(AddressInBlock, InterfaceAddress, Effects), Refused> {
     let name = containers::subnet_network(world, &wanted.pool)?.name.clone();
     let network = world.networks.ready(&name, &world.local)?;
     let (family, candidates) = (wanted.pool.family(), wanted.candidates());

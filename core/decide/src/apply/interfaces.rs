@@ -96,7 +96,7 @@ pub(super) fn restore(world: &mut World, endpoint: Endpoint) -> Effects {
     let mut scopes = address_scopes(world, &endpoint.network);
     scopes.extend((!endpoint.host_ports.is_empty()).then_some(Scope::Node));
     let key = endpoint.key.clone();
-    let moved = world.workloads.insert(endpoint, Phase::Wanted);
+    let moved = world.workloads.insert(endpoint, Phase::InService);
     scopes.extend(update_claimants(world, &moved.macs, &moved.addresses));
     dirty(scopes).and(changed(world, &key))
 }

@@ -36,12 +36,12 @@ pub enum SessionGap {
     #[error(
         "this node is a route reflector and so not part of the mesh, and no BGPPeer sets one up; apply one whose peerSelector selects this node"
     )]
-    ThisReflects,
+    LocalIsReflector,
     /// The other node is a route reflector, and therefore not in the mesh.
     #[error(
         "route reflectors are not part of the mesh, and no BGPPeer sets one up; apply one whose peerSelector selects them"
     )]
-    PeerReflects,
+    PeerIsReflector,
 }
 
 /// Returns warnings about a BGP configuration that is valid but probably not what the user intended. `is_reached`
@@ -99,7 +99,7 @@ pub fn missing_sessions(
 }
 
 /// Reports BGP and IPAM objects that have no effect, and BGPPeers that name a missing BGPFilter.
-pub(crate) fn idle_bgp(world: &World) -> Vec<Condition> {
+pub(crate) fn object_warnings(world: &World) -> Vec<Condition> {
     let count: usize = BGP_ONLY_KINDS.into_iter().map(|kind| world.objects.count(kind)).sum();
     if !world.local.in_sync() || world.networks.is_empty() || count == 0 {
         return Vec::new();
@@ -194,9 +194,9 @@ impl Neighbors {
         let gap = if !is_meshed {
             SessionGap::MeshOff
         } else if is_reflector(world, &own.name) {
-            SessionGap::ThisReflects
+            SessionGap::LocalIsReflector
         } else {
-            SessionGap::PeerReflects
+            SessionGap::PeerIsReflector
         };
         Some(Neighbors { own, addresses, has_routers: !routers.is_empty(), gap })
     }

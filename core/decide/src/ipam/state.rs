@@ -14,7 +14,7 @@ use crate::segment::block_at;
 use crate::{AddressRequest, LocalNode, Networks, Peers, Record, Refused, Reservation, Workloads};
 
 /// A released or reserved address in one of this node's blocks, with its network and block.
-pub type ReleasedAddress = (NetworkName, Cidr, IpAddr);
+pub type AddressInBlock = (NetworkName, Cidr, IpAddr);
 
 /// An address that one node uses from another node's block, because its pod has moved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ pub struct Allocations {
     reserving: BTreeSet<Reservation>,
     /// Released or reserved addresses in their cooldown. They count as used, and a pod gets one only by requesting it
     /// explicitly.
-    in_cooldown: BTreeSet<ReleasedAddress>,
+    in_cooldown: BTreeSet<AddressInBlock>,
     /// True if nodes lend each other addresses, so that a pod keeps its address when it moves.
     lends_addresses: bool,
     /// Own addresses that are lent to other nodes, each with its block. They count as used.
@@ -233,11 +233,11 @@ impl Allocations {
         if owner == Some(self.local) {
             self.lost_claims.remove(network);
             self.addresses_in(network, block);
-            return Some((old, self.held.insert(key).then(|| Record::Held(network.clone(), block))));
+            return Some((old, self.held.insert(key).then(|| Record::BlockHeld(network.clone(), block))));
         }
         // A block that loses its owner without being returned stays held: the store was wiped, or its entry was deleted.
         let is_given_up = (owner.is_some() || was_returned) && self.held.remove(&key);
-        Some((old, is_given_up.then(|| Record::HeldNoMore(network.clone(), block))))
+        Some((old, is_given_up.then(|| Record::BlockGivenUp(network.clone(), block))))
     }
 
     pub(crate) fn count_lost_claim(&mut self, network: NetworkName) {
@@ -259,7 +259,7 @@ impl Allocations {
     /// Gives up all held blocks, after this node has left the cluster.
     pub(crate) fn drop_held(&mut self) -> Vec<Record> {
         let held = std::mem::take(&mut self.held).into_iter();
-        held.map(|(network, block)| Record::HeldNoMore(network, block)).collect()
+        held.map(|(network, block)| Record::BlockGivenUp(network, block)).collect()
     }
 }
 
@@ -286,7 +286,7 @@ impl Allocations {
     }
 
     /// Returns the released or reserved addresses that are in their cooldown.
-    pub fn resting(&self) -> &BTreeSet<ReleasedAddress> {
+    pub fn in_cooldown(&self) -> &BTreeSet<AddressInBlock> {
         &self.in_cooldown
     }
 
@@ -350,7 +350,7 @@ impl Allocations {
         family: Family,
         candidates: &Candidates,
         inputs: AllocationInputs<'_>,
-    ) -> Result<ReleasedAddress, Refused> {
+    ) -> Result<AddressInBlock, Refused> {
         let (address, block) = self.allocate_one(network, family, candidates, inputs)?;
         let reserved = (network.name.clone(), block, address);
         self.in_cooldown.insert(reserved.clone());
@@ -421,7 +421,7 @@ impl Allocations {
     }
 
     /// Releases an address. If its network has a cooldown, the address becomes free only after [`Allocations::end_cooldown`].
-    pub(crate) fn release(&mut self, released: ReleasedAddress, networks: &Networks) -> Vec<Record> {
+    pub(crate) fn release(&mut self, released: AddressInBlock, networks: &Networks) -> Vec<Record> {
         let (network, block, address) = released.clone();
         let mut records = vec![Record::Released(network, block, address)];
         if networks.cooldown(&released.0) > Duration::ZERO {
@@ -433,15 +433,15 @@ impl Allocations {
     }
 
     /// Frees an address. Returns the journal's records, or `None` if the address was not in its cooldown.
-    pub(crate) fn end_cooldown(&mut self, released: ReleasedAddress) -> Option<Vec<Record>> {
+    pub(crate) fn end_cooldown(&mut self, released: AddressInBlock) -> Option<Vec<Record>> {
         self.in_cooldown.remove(&released).then(|| self.free(released).into_iter().collect())
     }
 
     /// Makes an address available again. The list of released addresses is bounded, so this may return the record that
     /// removes the oldest one from the journal.
-    fn free(&mut self, (network, block, address): ReleasedAddress) -> Option<Record> {
+    fn free(&mut self, (network, block, address): AddressInBlock) -> Option<Record> {
         let forgotten = self.addresses_in(&network, block).release(address).forgotten?;
-        Some(Record::Forgotten(network, block, forgotten))
+        Some(Record::ReleaseForgotten(network, block, forgotten))
     }
 
     fn addresses_in(&mut self, network: &NetworkName, block: Cidr) -> &mut BlockAddresses {

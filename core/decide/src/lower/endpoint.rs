@@ -22,7 +22,7 @@ use crate::{EndpointChoice, PodNetwork};
 const PODMAN_METRIC: u32 = 100;
 
 /// Returns the rows inside a pod's network namespace.
-pub fn inside(choice: &EndpointChoice) -> Rows {
+pub fn rows_inside_pod(choice: &EndpointChoice) -> Rows {
     let endpoint = &choice.endpoint;
     let link = endpoint.interface().clone();
     let end = Link {

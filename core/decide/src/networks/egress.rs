@@ -32,7 +32,7 @@ impl EgressRules {
     }
 
     /// Returns true if the addresses are in different networks, between which nothing is forwarded.
-    pub(crate) fn is_apart(&self, from: IpAddr, to: IpAddr) -> bool {
+    pub(crate) fn crosses_networks(&self, from: IpAddr, to: IpAddr) -> bool {
         any_pair_matches(&self.cross_network, from, to)
     }
 }

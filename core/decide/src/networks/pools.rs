@@ -91,7 +91,7 @@ pub(crate) fn ip_pools(objects: &Objects) -> IpPools<'_> {
 
 /// Returns this node's `podCIDRs` that are outside all pools of the network `default`, each with a pool that pods use
 /// instead.
-pub fn pools_beside_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
+pub fn unused_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
     let network = world.networks.iter().find(|network| network.name.as_str() == POD_CIDR_NETWORK);
     let pools: Vec<Cidr> = network.into_iter().flat_map(Network::ranges).collect();
     let unused = world.local.pod_cidrs().iter().filter(|range| !pools.iter().any(|pool| pool.covers(range)));

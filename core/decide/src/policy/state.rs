@@ -14,7 +14,7 @@ use tartan_objects::service::Backend;
 use tartan_policy::form::NamedPort;
 use tartan_policy::{CacheInvalidation, Changes, Engine, Rulebook};
 
-use crate::addresses::inner_addresses;
+use crate::addresses::node_addresses_in;
 use crate::maps::{Interner, assign, put};
 use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::{EndpointId, pod_of};
@@ -231,7 +231,7 @@ impl PolicyState {
     }
 
     /// Returns and clears the changes that invalidate cached answers to proxies.
-    pub(crate) fn take_touched(&mut self) -> CacheInvalidation {
+    pub(crate) fn take_invalidation(&mut self) -> CacheInvalidation {
         let mut invalidation = self.proxies.take_invalidation();
         invalidation.extend(self.rulebook.take_invalidation());
         invalidation
@@ -432,7 +432,7 @@ impl PolicyState {
             return BTreeSet::new();
         }
         let pools: Vec<Cidr> = inputs.networks.iter().flat_map(Network::ranges).collect();
-        let in_blocks = inputs.ipam.taken().flat_map(inner_addresses);
+        let in_blocks = inputs.ipam.taken().flat_map(node_addresses_in);
         let on_underlay =
             inputs.peers.with_local(inputs.local).flat_map(|node| node.all_addresses().collect::<Vec<_>>());
         let nodes: Vec<IpAddr> = in_blocks.chain(on_underlay).collect();

@@ -16,7 +16,7 @@ use crate::{Condition, Scope, World};
 
 /// Returns true if policies evaluate the stray frames, such as broadcasts, that reach this local pod. See
 /// [`super::aliases`].
-pub(crate) fn is_receiver(world: &World, endpoint: &Endpoint) -> bool {
+pub(crate) fn evaluates_stray_frames(world: &World, endpoint: &Endpoint) -> bool {
     world.local.is_ready()
         && !world.policy.aliases().of(&EndpointId::pod(world.local.id(), &endpoint.key)).is_empty()
 }
@@ -161,7 +161,7 @@ pub(crate) fn endpoint_rows(world: &World, endpoint: &Endpoint) -> Vec<rows::Pol
             rows::PolicyRow::AddressBinding(rows::AddressBinding { direction, address, identity, about })
         });
         let is_judged_to_node = is_judged_to_node && directions.contains(&Direction::Egress);
-        let own = rows::PolicyRow::Own(rows::Own { address, is_isolated, is_judged_to_node });
+        let own = rows::PolicyRow::Own(rows::LocalPodAddress { address, is_isolated, is_judged_to_node });
         bindings.chain([own]).collect::<Vec<_>>()
     };
     let mut rows: Vec<_> =

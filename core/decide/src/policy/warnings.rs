@@ -41,7 +41,7 @@ pub(crate) fn current(world: &World) -> &[Condition] {
 }
 
 /// Returns a warning if policies exist but no network or local host endpoint enforces them.
-pub(crate) fn idle_policies(world: &World) -> Option<Condition> {
+pub(crate) fn unenforced_policies(world: &World) -> Option<Condition> {
     if !world.local.in_sync() || world.networks.is_empty() || world.policy.is_enforced(&world.networks) {
         return None;
     }

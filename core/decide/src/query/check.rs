@@ -4,11 +4,11 @@ use tartan_api::cni::Listed;
 use tartan_dataplane::{Key, Link, Route, RouteKind, Row, Rows};
 use tartan_model::Attachment;
 
-use crate::{Choice, EndpointChoice, inside, lower};
+use crate::{Choice, EndpointChoice, lower, rows_inside_pod};
 
 /// The rows observed in the kernel for one pod interface.
 #[derive(Debug, Clone, Copy)]
-pub struct Sides<'a> {
+pub struct ObservedRows<'a> {
     /// The rows in the node's network namespace.
     pub host: &'a Rows,
     /// The rows of the interface in the pod's network namespace.
@@ -17,7 +17,11 @@ pub struct Sides<'a> {
 
 /// Returns how the kernel differs from the interface's desired state, and from the `prevResult` that the runtime passed
 /// (`listed`). Each difference is one sentence, without the pod's name.
-pub fn differences(choice: &EndpointChoice, observed: Sides<'_>, listed: &Listed) -> Vec<String> {
+pub fn interface_differences(
+    choice: &EndpointChoice,
+    observed: ObservedRows<'_>,
+    listed: &Listed,
+) -> Vec<String> {
     let endpoint = &choice.endpoint;
     if choice.awaits_labels {
         return vec!["its interface is shut until its labels are known, by which policies select it".into()];
@@ -27,7 +31,7 @@ pub fn differences(choice: &EndpointChoice, observed: Sides<'_>, listed: &Listed
     }
     let on_node = lower(&Choice::Endpoint(choice.clone()), None);
     let mut problems = compare(on_node.iter(), observed.host, "the node's interface", None);
-    let (inside, name) = (inside(choice), endpoint.interface());
+    let (inside, name) = (rows_inside_pod(choice), endpoint.interface());
     // Bridged pods that release 0.1.0 added have no static neighbor entry. They resolve their gateway dynamically.
     let is_required =
         |row: &&Row| endpoint.attachment == Attachment::Routed || !matches!(row, Row::Neighbor(_));

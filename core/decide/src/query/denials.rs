@@ -21,14 +21,14 @@ use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::EndpointId;
 use crate::query::denials::packets::{Connection, PacketKey, Role};
 use crate::query::explain;
-use crate::{RefusedCall, World, addresses};
+use crate::{RefusedRequest, World, addresses};
 
 /// Maximum number of entries in [`Denials`]. Beyond that, the kernel's counters are more useful than additional
 /// entries.
-pub const MOST_DENIALS: usize = 4096;
+pub const MAX_DENIALS: usize = 4096;
 
 /// Maximum number of entries for one source address, so that a port scan does not evict the entries of other sources.
-pub const MOST_DENIALS_OF_ONE: usize = 512;
+pub const MAX_DENIALS_PER_SOURCE: usize = 512;
 
 /// Proxies handle only TCP connections.
 const TCP: u8 = 6;
@@ -67,7 +67,7 @@ struct Totals {
 
 impl Denials {
     /// Counts a denied packet. `now` is the current time on the caller's clock.
-    pub fn note(&mut self, world: &World, denial: &Denial, now: Duration) {
+    pub fn record(&mut self, world: &World, denial: &Denial, now: Duration) {
         let key = PacketKey::of(denial);
         let before = self.take(&key);
         if before.is_none() {
@@ -111,9 +111,9 @@ impl Denials {
     }
 
     fn make_room(&mut self, source: IpAddr) {
-        let oldest = if self.by_source.get(&source).is_some_and(|count| *count >= MOST_DENIALS_OF_ONE) {
+        let oldest = if self.by_source.get(&source).is_some_and(|count| *count >= MAX_DENIALS_PER_SOURCE) {
             self.by_age.values().find(|key| key.source == source).copied()
-        } else if self.tallies.len() >= MOST_DENIALS {
+        } else if self.tallies.len() >= MAX_DENIALS {
             self.by_age.values().next().copied()
         } else {
             None
@@ -186,16 +186,16 @@ pub fn report_denials(
 }
 
 /// Returns the rows of `tartan denied` for requests that proxies were told to deny, newest first.
-pub fn report_refused_calls(
+pub fn report_refused_requests(
     world: &World,
-    refused: &[RefusedCall],
+    refused: &[RefusedRequest],
     clock: impl Fn(Duration) -> String,
 ) -> Vec<DeniedRow> {
     if refused.is_empty() {
         return Vec::new();
     }
     let owners = address_owners(world);
-    let mut refused: Vec<&RefusedCall> = refused.iter().collect();
+    let mut refused: Vec<&RefusedRequest> = refused.iter().collect();
     refused.sort_by_key(|request| Reverse(request.last));
     refused.into_iter().map(|request| refused_request_row(world, &owners, request, &clock)).collect()
 }
@@ -203,10 +203,10 @@ pub fn report_refused_calls(
 fn refused_request_row(
     world: &World,
     owners: &AddressOwners<'_>,
-    refused: &RefusedCall,
+    refused: &RefusedRequest,
     clock: &impl Fn(Duration) -> String,
 ) -> DeniedRow {
-    let RefusedCall { client, server, http, account, by, count, first, last } = refused;
+    let RefusedRequest { client, server, http, account, denied_by: by, count, first, last } = refused;
     let (from, to) = (owners.end(*client), owners.end(server.ip()));
     let request = http.as_ref().map(|HttpRequest { method, path, host }| DeniedRequest {
         method: method.clone(),
@@ -316,7 +316,7 @@ fn end_at(world: &World, address: IpAddr) -> End {
         EndpointId::Host(_) => None,
     };
     let pod = addresses::pods_at(world, world.policy.aliases().assigned(address)).into_iter().find_map(name);
-    let node = if pod.is_none() { addresses::node_at(world, address) } else { None };
+    let node = if pod.is_none() { addresses::node_with_address(world, address) } else { None };
     let node = node.and_then(|id| match world.peers.get(&id) {
         Some(node) => Some(node.name.clone()),
         None => (id == world.local.id()).then(|| world.local.name().clone()),

@@ -30,7 +30,7 @@ const TCP: u8 = 6;
 
 /// The reason why a connection cannot be explained.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Unexplained {
+pub enum ExplainError {
     #[error(
         "the agent knows no pod {0}; check its name and namespace by `tartan endpoints` on its node. For a pod with `hostNetwork` write node:NAME"
     )]
@@ -49,7 +49,7 @@ pub enum Unexplained {
 
 /// The agent's runtime routing state, which is not part of the [`World`]: learned routes, probe results and BGP
 /// sessions.
-pub trait Ways {
+pub trait RoutingState {
     /// Returns the route to an address, if it was learned from a routing protocol.
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow>;
 
@@ -78,7 +78,11 @@ struct PathReport {
 ///
 /// # Errors
 /// Fails if the client or the server is unknown, or if they have no address family in common.
-pub fn explain(world: &World, query: &Explain, routing: &impl Ways) -> Result<Explanation, Unexplained> {
+pub fn explain(
+    world: &World,
+    query: &Explain,
+    routing: &impl RoutingState,
+) -> Result<Explanation, ExplainError> {
     let pairs = resolve::address_pairs(world, query)?;
     let count = pairs.len();
     let (denied, allowed): (Vec<Explanation>, Vec<Explanation>) = pairs
@@ -87,7 +91,7 @@ pub fn explain(world: &World, query: &Explain, routing: &impl Ways) -> Result<Ex
         .partition(|result| result.verdict == Verdict::Deny);
     let denied_count = denied.len();
     let first = denied.into_iter().chain(allowed).next();
-    let none = || Unexplained::NoFamily { from: query.source.clone(), to: query.destination.clone() };
+    let none = || ExplainError::NoFamily { from: query.source.clone(), to: query.destination.clone() };
     let mut result = first.ok_or_else(none)?;
     if count > 1 {
         result.reason = format!(
@@ -105,7 +109,7 @@ fn explain_pair(
     world: &World,
     query: &Explain,
     (from, to): (IpAddr, IpAddr),
-    routing: &impl Ways,
+    routing: &impl RoutingState,
 ) -> Explanation {
     let Some((port, pod)) = resolve::published_port(world, to, query) else {
         return explain_addresses(world, query, (from, to), None, routing);
@@ -135,7 +139,7 @@ fn explain_addresses(
     query: &Explain,
     (from, to): (IpAddr, IpAddr),
     pre_dnat: Option<&Flow>,
-    routing: &impl Ways,
+    routing: &impl RoutingState,
 ) -> Explanation {
     if let Some(reason) = resolve::isolation_reason(world, from, to) {
         return isolated_networks((from, to), reason);
@@ -336,9 +340,9 @@ pub(crate) fn rule_name(world: &World, id: &PolicyId, index: Option<usize>) -> R
 
 /// Describes the path of packets from `from` to `to`. If `from` is on another node, only problems with the return path
 /// are known.
-fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl Ways) -> PathReport {
+fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingState) -> PathReport {
     let is_here = |address| {
-        addresses::node_of(world, address).or_else(|| addresses::node_at(world, address))
+        addresses::node_of(world, address).or_else(|| addresses::node_with_address(world, address))
             == Some(world.local.id())
     };
     if !is_here(from) {
@@ -359,7 +363,7 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl Ways) ->
     let Some(peer) = addresses::node_of(world, to).filter(|node| *node != world.local.id()) else {
         let mtu = world.networks.containing(from).and_then(|network| paths::pod_mtu(world, network));
         let is_unknown = route.is_none()
-            && addresses::node_of(world, to).or_else(|| addresses::node_at(world, to)).is_none();
+            && addresses::node_of(world, to).or_else(|| addresses::node_with_address(world, to)).is_none();
         let router = is_unknown.then(|| routing.missing_router()).flatten();
         let hint = router.map(|router| {
             format!(
@@ -406,7 +410,7 @@ fn path_problem(
     node: &NodeId,
     network: &Network,
     pod: IpAddr,
-    routing: &impl Ways,
+    routing: &impl RoutingState,
 ) -> Option<String> {
     let error = routing.path_error(node, &network.name, Family::of(pod))?;
     Some(format!("node {}: {error}", world.peers.name_of(node)))
@@ -419,7 +423,8 @@ fn unused_address(world: &World, address: IpAddr) -> Option<String> {
     let is_own = || addresses::node_of(world, address).is_none_or(|node| node == world.local.id());
     let is_known = network.policy || network.is_segment() || is_own();
     let is_gateway = |pool: Cidr| network.is_segment() && tartan_ipam::gateway(&pool) == address;
-    let is_node_address = || addresses::node_at(world, address).is_some() || network.ranges().any(is_gateway);
+    let is_node_address =
+        || addresses::node_with_address(world, address).is_some() || network.ranges().any(is_gateway);
     let is_used = || {
         let mut own = world.workloads.interfaces();
         own.any(|endpoint| endpoint.addresses.contains(&address))

@@ -29,7 +29,7 @@ pub struct Forecast {
     pub connections: Vec<EndingConnection>,
     /// The number of groups of equivalent pods and addresses that were not compared, because the analysis limit was
     /// exceeded.
-    pub left_out: u64,
+    pub skipped_groups: u64,
 }
 
 impl Forecast {
@@ -53,7 +53,7 @@ impl Forecast {
                 .map(|change| change.row(&rule_name, &address_names))
                 .collect(),
             connections: ending_connections(before, after, connections),
-            left_out: differences.left_out,
+            skipped_groups: differences.left_out,
         }
     }
 }

@@ -39,7 +39,7 @@ pub struct ProxyQuestion {
     pub proxy: AttachmentKey,
     pub client: IpAddr,
     /// True if `client` is known to be the connection's original source address, before any NAT.
-    pub is_origin: bool,
+    pub is_original_client: bool,
     pub client_port: u16,
     /// The address and port that the client connected to.
     pub server: SocketAddr,
@@ -48,18 +48,18 @@ pub struct ProxyQuestion {
     /// The identity in the proxy's own certificate.
     pub own_principal: String,
     /// The URI from the client's certificate, as forwarded by a waypoint.
-    pub forwarded: String,
+    pub forwarded_principal: String,
 }
 
 /// The answer to a [`ProxyQuestion`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyAnswer {
     /// Evaluate each request on the connection with these rules.
-    Calls {
-        calls: RequestRules,
+    Rules {
+        rules: RequestRules,
         /// True if the proxy is Istio's, which itself enforces the conditions that only it can see.
         by_istio: bool,
-        lasts: Lasts,
+        lifetime: AnswerLifetime,
     },
     /// The client address belongs to this node, which may always reach its own pods. Masqueraded clients have that
     /// address too, so the caller must ask again with the connection's original source address.
@@ -75,18 +75,18 @@ pub enum ProxyAnswer {
 
 /// How long an answer may be cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lasts {
+pub enum AnswerLifetime {
     /// Valid for this connection only.
-    Once,
+    ThisConnection,
     /// Valid until the client, the server or any rule changes.
-    WhileEndsStay,
+    UntilEndpointsChange,
     /// Valid until anything changes.
-    WhileNothingChanges,
+    UntilAnyChange,
 }
 
 /// A group of similar requests that the agent told a proxy to deny.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefusedCall {
+pub struct RefusedRequest {
     pub client: IpAddr,
     /// The address and port that the client connected to.
     pub server: SocketAddr,
@@ -95,7 +95,7 @@ pub struct RefusedCall {
     /// The service account in the client's certificate, if a mismatch of that account caused the denial.
     pub account: Option<String>,
     /// The rule or tier default that denied the requests. `None` if no policy caused the denial.
-    pub by: Option<Step>,
+    pub denied_by: Option<Step>,
     pub count: u64,
     /// The time of the first request, on the caller's clock.
     pub first: Duration,
@@ -105,12 +105,12 @@ pub struct RefusedCall {
 
 impl ProxyAnswer {
     /// Returns how long the answer may be cached.
-    pub fn lasts(&self) -> Lasts {
+    pub fn lifetime(&self) -> AnswerLifetime {
         match self {
-            ProxyAnswer::Calls { lasts, .. } => *lasts,
-            ProxyAnswer::OtherAccount { .. } => Lasts::WhileEndsStay,
-            ProxyAnswer::OwnNode => Lasts::WhileNothingChanges,
-            ProxyAnswer::Unknown => Lasts::Once,
+            ProxyAnswer::Rules { lifetime: lasts, .. } => *lasts,
+            ProxyAnswer::OtherAccount { .. } => AnswerLifetime::UntilEndpointsChange,
+            ProxyAnswer::OwnNode => AnswerLifetime::UntilAnyChange,
+            ProxyAnswer::Unknown => AnswerLifetime::ThisConnection,
         }
     }
 }
@@ -135,13 +135,13 @@ pub fn answer_proxy(world: &World, question: &ProxyQuestion) -> ProxyAnswer {
 fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint, labels: &Labels) -> ProxyAnswer {
     let client = question.client;
     let is_own_node = addresses::is_own_address(world, client);
-    if !question.is_origin && (is_own_node || ISTIO_PROBE_SOURCES.contains(&client)) {
+    if !question.is_original_client && (is_own_node || ISTIO_PROBE_SOURCES.contains(&client)) {
         return ProxyAnswer::OwnNode;
     }
     let by_istio = is_injected_by_istio(labels);
     if is_own_node || client.is_loopback() || pod.addresses.contains(&client) {
-        let lifetime = Lasts::WhileNothingChanges;
-        return ProxyAnswer::Calls { calls: RequestRules::default(), by_istio, lasts: lifetime };
+        let lifetime = AnswerLifetime::UntilAnyChange;
+        return ProxyAnswer::Rules { rules: RequestRules::default(), by_istio, lifetime };
     }
     answer_with_rules(
         world,
@@ -149,7 +149,7 @@ fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint, label
         &[question.server],
         &question.principal,
         by_istio,
-        Lasts::WhileEndsStay,
+        AnswerLifetime::UntilEndpointsChange,
     )
 }
 
@@ -158,10 +158,10 @@ fn answer_sidecar(world: &World, question: &ProxyQuestion, pod: &Endpoint, label
 fn answer_waypoint(world: &World, question: &ProxyQuestion, waypoint: &ObjectName) -> ProxyAnswer {
     let is_pod = !addresses::pods_at(world, question.server.ip()).is_empty();
     let (servers, lifetime) = if is_pod {
-        (vec![question.server], Lasts::WhileEndsStay)
+        (vec![question.server], AnswerLifetime::UntilEndpointsChange)
     } else {
         let backends = world.policy.rulebook().service_backends(question.server);
-        (backends.unwrap_or_default(), Lasts::WhileNothingChanges)
+        (backends.unwrap_or_default(), AnswerLifetime::UntilAnyChange)
     };
     let uses_waypoint = |server: &SocketAddr| {
         let pods = addresses::pods_at(world, server.ip());
@@ -173,7 +173,7 @@ fn answer_waypoint(world: &World, question: &ProxyQuestion, waypoint: &ObjectNam
     if servers.is_empty() || !servers.iter().all(uses_waypoint) {
         return ProxyAnswer::Unknown;
     }
-    answer_with_rules(world, question, &servers, &question.forwarded, true, lifetime)
+    answer_with_rules(world, question, &servers, &question.forwarded_principal, true, lifetime)
 }
 
 /// Returns the combined request rules of these servers. A request is allowed only if every server allows it.
@@ -183,7 +183,7 @@ fn answer_with_rules(
     servers: &[SocketAddr],
     uri: &str,
     by_istio: bool,
-    lifetime: Lasts,
+    lifetime: AnswerLifetime,
 ) -> ProxyAnswer {
     let certificate = match verify_certificate(world, question, uri) {
         Ok(certificate) => certificate,
@@ -195,8 +195,8 @@ fn answer_with_rules(
         let flow = Flow { client, server: server.ip(), protocol: TCP, port: server.port(), client_port };
         rules.extend(world.policy.rulebook().request_rules(&flow, &certificate));
     }
-    let lifetime = if rules.depends_on_client_port() { Lasts::Once } else { lifetime };
-    ProxyAnswer::Calls { calls: rules, by_istio, lasts: lifetime }
+    let lifetime = if rules.depends_on_client_port() { AnswerLifetime::ThisConnection } else { lifetime };
+    ProxyAnswer::Rules { rules, by_istio, lifetime }
 }
 
 /// Returns the service account in a client's certificate. A certificate from outside this mesh counts as no
@@ -222,7 +222,7 @@ fn verify_certificate(world: &World, question: &ProxyQuestion, uri: &str) -> Res
 }
 
 /// Returns true if there is a service mesh and an ingress rule matches on requests or certificates.
-pub fn asks_about_calls(world: &World) -> bool {
+pub fn has_request_rules(world: &World) -> bool {
     let policies = world.policy.rulebook().enforced_policies();
     let mut rules = policies.filter_map(|policy| policy.ingress.as_deref()).flatten();
     world.networks.has_service_mesh() && rules.any(|rule| rule.needs_proxy())
@@ -230,7 +230,7 @@ pub fn asks_about_calls(world: &World) -> bool {
 
 /// Returns the pods among `pods` that have a connection whose verdict depends on the individual request, each with that
 /// connection's server port.
-pub fn reached_by_calls(
+pub fn pods_needing_proxy(
     world: &World,
     pods: &[AttachmentKey],
     connections: &[Connection],
@@ -261,7 +261,7 @@ pub(crate) fn has_istio_proxy(world: &World, server: IpAddr) -> bool {
 }
 
 /// Returns the local pods whose proxies the agent must answer.
-pub fn proxied(world: &World) -> impl Iterator<Item = &Endpoint> {
+pub fn proxied_pods(world: &World) -> impl Iterator<Item = &Endpoint> {
     let pods = world.policy.proxies().pods().filter_map(|key| world.workloads.endpoint(key));
     let pods = pods.filter(|attached| attached.phase != Phase::Leaving).map(|attached| &attached.endpoint);
     // Skip containers whose network namespace Docker has not created yet.

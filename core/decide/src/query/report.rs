@@ -19,7 +19,7 @@ use crate::{Choice, Condition, EndpointChoice, PeerRoutes, PodNetwork, Scope, Up
 
 /// The results of probing a peer.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Probed {
+pub struct ProbeSummary {
     pub health: PeerHealth,
     /// The round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
@@ -48,11 +48,11 @@ pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeR
 pub fn report_peers(
     world: &World,
     since: impl Fn(&NodeId) -> Option<String>,
-    probed: impl Fn(&Node) -> Probed,
+    probed: impl Fn(&Node) -> ProbeSummary,
 ) -> Vec<PeerRow> {
     let own = world.local.node();
     let rows = world.peers.iter().map(|peer| {
-        let Probed { health, rtt_ms, reason } = probed(peer);
+        let ProbeSummary { health, rtt_ms, reason } = probed(peer);
         let row = report_peer(world, own.as_ref(), peer, since(&peer.id));
         PeerRow { health, rtt_ms, reason, ..row }
     });
@@ -71,9 +71,9 @@ fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<Str
     });
     let rejected = routes.iter().flat_map(|routes| &routes.rejected);
     let rejected = rejected.map(|blocked| (blocked.path, blocked.reason.clone()));
-    let worst = worst(&routes);
+    let worst = least_preferred(&routes);
     let cipher = worst.and_then(|routes| paths::cipher_of(world, &peer.id, routes.selected.path));
-    let unencrypted = paths::plain_reason(world, peer).filter(|_| cipher.is_none());
+    let unencrypted = paths::why_not_encrypted(world, peer).filter(|_| cipher.is_none());
     let unencrypted = unencrypted.map(|reason| (Path::Sleeve, reason));
     let mut blocked: Vec<RejectedPathRow> = Vec::new();
     for (path, reason) in rejected.chain(unavailable).chain(unencrypted) {
@@ -242,13 +242,13 @@ pub fn has_object(world: &World, key: &ObjectKey) -> bool {
 
 /// Returns the routes with the least preferred path. Reports show that path if networks or address families reach a
 /// peer by different paths.
-pub fn worst(routes: &[PeerRoutes]) -> Option<&PeerRoutes> {
+pub fn least_preferred(routes: &[PeerRoutes]) -> Option<&PeerRoutes> {
     // `max_by_key` returns the last of equal elements, so reverse the order to get the first.
     routes.iter().rev().max_by_key(|routes| (routes.selected.path, routes.rejected.len()))
 }
 
 /// Builds the CNI ADD result for an interface that is programmed in the kernel. The caller adds the name servers.
-pub fn added(choice: &EndpointChoice) -> Added {
+pub fn add_result(choice: &EndpointChoice) -> Added {
     let endpoint = &choice.endpoint;
     let pairs = || endpoint.addresses.iter().copied().zip(&choice.networks);
     Added {

@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Party};
 use tartan_model::{Family, HostPort, PodName};
 
 use crate::networks::egress;
-use crate::{Condition, Phase, Unexplained, World, addresses, containers};
+use crate::{Condition, ExplainError, Phase, World, addresses, containers};
 
 /// Maximum number of address pairs that are evaluated for one query.
 const MAX_PAIRS: usize = 100;
@@ -16,11 +16,12 @@ const MAX_PAIRS: usize = 100;
 /// Returns the (client, server) address pairs to evaluate, preferring a network that both ends share. There are several
 /// pairs only if a name matches several interfaces in that network. The result is empty if the ends have no address
 /// family in common.
-pub(crate) fn address_pairs(world: &World, query: &Explain) -> Result<Vec<(IpAddr, IpAddr)>, Unexplained> {
+pub(crate) fn address_pairs(world: &World, query: &Explain) -> Result<Vec<(IpAddr, IpAddr)>, ExplainError> {
     let (sources, targets) =
         (party_addresses(world, &query.source)?, party_addresses(world, &query.destination)?);
     let rules = egress::egress_rules(world).unwrap_or_default();
-    let network_name = |address: IpAddr| addresses::network_over(world, address).map(|network| &network.name);
+    let network_name =
+        |address: IpAddr| addresses::network_containing(world, address).map(|network| &network.name);
     let networks = |pair: &(IpAddr, IpAddr)| (network_name(pair.0), network_name(pair.1));
     for family in Family::ALL {
         if query.family.is_some_and(|only| only != family) {
@@ -38,7 +39,7 @@ pub(crate) fn address_pairs(world: &World, query: &Explain) -> Result<Vec<(IpAdd
                 None => pairs.extend(sources.iter().copied().filter(is_of_family).map(|from| (from, to))),
             }
         }
-        let is_connected = |pair: &&(IpAddr, IpAddr)| !rules.is_apart(pair.0, pair.1);
+        let is_connected = |pair: &&(IpAddr, IpAddr)| !rules.crosses_networks(pair.0, pair.1);
         let is_routed = |pair: &&(IpAddr, IpAddr)| is_connected(pair) && leaves_by(world, pair.0, pair.1);
         let first = pairs.iter().find(is_routed).or_else(|| pairs.iter().find(is_connected));
         if let Some(first) = first.or(pairs.first()).map(networks) {
@@ -59,12 +60,12 @@ fn leaves_by(world: &World, from: IpAddr, to: IpAddr) -> bool {
         .is_none_or(|endpoint| endpoint.routes.iter().any(|route| route.contains(to)))
 }
 
-fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, Unexplained> {
+fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, ExplainError> {
     match party {
         Party::Address(address) => Ok(vec![*address]),
         Party::Node(name) => {
             let node = world.peers.with_local(&world.local).find(|node| node.name == *name);
-            let node = node.ok_or_else(|| Unexplained::NoNode(name.clone()))?;
+            let node = node.ok_or_else(|| ExplainError::NoNode(name.clone()))?;
             let first = |family: Family| node.all_addresses().find(|address| Family::of(*address) == family);
             Ok(Family::ALL.into_iter().filter_map(first).collect())
         }
@@ -73,9 +74,9 @@ fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, Unexplai
             if !addresses.is_empty() {
                 Ok(addresses)
             } else if world.networks.iter().all(|network| network.policy) {
-                Err(Unexplained::NoPod(pod.clone()))
+                Err(ExplainError::NoPod(pod.clone()))
             } else {
-                Err(Unexplained::NoLocalPod(pod.clone()))
+                Err(ExplainError::NoLocalPod(pod.clone()))
             }
         }
     }
@@ -99,7 +100,7 @@ fn addresses_of_pod(world: &World, pod: &PodName) -> Vec<IpAddr> {
 
 /// If the destination is a host port of this node, returns that port mapping and the address of the pod behind it.
 pub(crate) fn published_port(world: &World, to: IpAddr, query: &Explain) -> Option<(HostPort, IpAddr)> {
-    if addresses::node_at(world, to) != Some(world.local.id()) {
+    if addresses::node_with_address(world, to) != Some(world.local.id()) {
         return None;
     }
     let family = Family::of(to);
@@ -119,9 +120,10 @@ pub(crate) fn published_port(world: &World, to: IpAddr, query: &Explain) -> Opti
 /// Returns a message if the addresses are in networks that are isolated from each other. A node is exempt as a client,
 /// because it uses its own address in the server's network.
 pub(crate) fn isolation_reason(world: &World, from: IpAddr, to: IpAddr) -> Option<String> {
-    let is_apart =
-        egress::egress_rules(world)?.is_apart(from, to) && addresses::node_at(world, from).is_none();
-    let (from, to) = (&addresses::network_over(world, from)?.name, &addresses::network_over(world, to)?.name);
+    let is_apart = egress::egress_rules(world)?.crosses_networks(from, to)
+        && addresses::node_with_address(world, from).is_none();
+    let (from, to) =
+        (&addresses::network_containing(world, from)?.name, &addresses::network_containing(world, to)?.name);
     is_apart.then(|| {
         format!(
             "nodes drop packets between the networks {from} and {to}, whatever policies say; have both ends join one network"

@@ -18,7 +18,7 @@ use crate::{World, addresses};
 pub(crate) fn survey<R>(world: &World, analyze: impl FnOnce(&Survey<'_, EndpointId>) -> R) -> R {
     let (parties, topology) = (all_parties(world), topology::snapshot(world));
     let evaluated_ends = |client: IpAddr, server: IpAddr| topology.evaluated_ends(client, server);
-    analyze(&Survey { book: world.policy.rulebook(), parties: &parties, evaluated_ends: &evaluated_ends })
+    analyze(&Survey { rulebook: world.policy.rulebook(), parties: &parties, evaluated_ends: &evaluated_ends })
 }
 
 pub fn has_staged_policies(world: &World) -> bool {
@@ -59,7 +59,7 @@ fn all_parties(world: &World) -> Vec<Party> {
         parties.values().flat_map(|party| party.addresses.iter().copied()).collect();
     let others = world.policy.hosts().addresses().chain(world.policy.rulebook().sample_addresses());
     let others = others.filter(|address| known.insert(*address));
-    let links = addresses::addresses_by_link(world);
+    let links = addresses::unpublished_addresses(world);
     let others = others.map(|address| {
         let node = links.get(&address).and_then(|node| names.get(node)).cloned();
         Party { name: address.to_string(), addresses: vec![address], node }

@@ -149,12 +149,12 @@ impl Topology for TopologySnapshot {
 impl Topology for World {
     fn locate_pod(&self, address: IpAddr) -> Option<(NodeId, bool)> {
         let node = addresses::node_of(self, address)?;
-        let network = addresses::network_over(self, address);
+        let network = addresses::network_containing(self, address);
         Some((node, network.is_some_and(Network::has_policy_to_node)))
     }
 
     fn node_with_address(&self, address: IpAddr) -> Option<NodeId> {
-        addresses::node_at(self, address)
+        addresses::node_with_address(self, address)
     }
 
     fn is_failsafe(&self, node: NodeId, direction: Direction, flow: &Flow) -> bool {
@@ -196,7 +196,7 @@ pub(crate) fn snapshot(world: &World) -> TopologySnapshot {
         let has_policy_to_node = world.networks.get(network).is_some_and(Network::has_policy_to_node);
         addresses.into_iter().map(move |address| (address, (node, has_policy_to_node)))
     });
-    let mut nodes = addresses::addresses_by_link(world);
+    let mut nodes = addresses::unpublished_addresses(world);
     for (_, block, owner) in world.ipam.blocks() {
         let in_block = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)];
         nodes.extend(in_block.map(|address| (address, *owner)));

@@ -33,7 +33,7 @@ pub enum Phase {
     /// The interface is being set up, and the container runtime has no reply yet.
     Adding,
     /// The interface is in service.
-    Wanted,
+    InService,
     /// The interface is being removed. Its addresses are not released yet.
     Leaving,
 }
@@ -154,7 +154,7 @@ impl Workloads {
     /// Puts an interface into service. Returns it if it was being added.
     pub(crate) fn finish_adding(&mut self, key: &AttachmentKey) -> Option<&Endpoint> {
         let attached = self.endpoints.get_mut(key).filter(|attached| attached.phase == Phase::Adding)?;
-        attached.phase = Phase::Wanted;
+        attached.phase = Phase::InService;
         Some(&attached.endpoint)
     }
 

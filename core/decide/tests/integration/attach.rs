@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use tartan_api::cni::Listed;
 use tartan_api::prev::ListedRoute;
 use tartan_dataplane::{Key, Route, RouteKind, Row, Rows};
-use tartan_decide::query::{added, differences};
+use tartan_decide::query::{add_result, interface_differences};
 use tartan_decide::{
-    Attach, Choice, Condition, Effects, EndpointChoice, Record, Refused, Scope, Sides, Update, World, inside,
-    lower, query,
+    Attach, Choice, Condition, Effects, EndpointChoice, ObservedRows, Record, Refused, Scope, Update, World,
+    lower, query, rows_inside_pod,
 };
 use tartan_ipam::MAX_RELEASED;
 use tartan_model::{
@@ -89,8 +89,9 @@ fn routes(world: &mut World, attach: Attach) -> Vec<String> {
     let key = attach.key.clone();
     world.apply(Update::Attach(attach)).unwrap();
     let choice = choice(world, &key);
-    let reported: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
-    let kernel = inside(&choice);
+    let reported: Vec<String> =
+        add_result(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
+    let kernel = rows_inside_pod(&choice);
     // The route to the gateway itself is not reported to the runtime.
     let is_reported = |row: &&Row| matches!(row, Row::Route(Route { kind: RouteKind::Via { .. }, .. }));
     let kernel = kernel.iter().filter(is_reported).count();
@@ -138,7 +139,7 @@ fn requested_address_is_assigned_if_free_and_in_local_block() {
     assert!(refused(&mut world, &["10.0.0.8", "10.0.0.9"]).contains("10.0.0.8 and 10.0.0.9 are requested"));
     // The refused requests did not allocate anything, and a released address can be requested again.
     world.apply(Update::Detach(key("a", "eth0"))).unwrap();
-    world.apply(Update::Shut(key("a", "eth0"))).unwrap();
+    world.apply(Update::InterfaceDown(key("a", "eth0"))).unwrap();
     assert_eq!(attach_with_ips(&mut world, "b", &["10.0.0.9", "fd00:0::9"]).unwrap(), assigned);
     assert_eq!(attach_with_ips(&mut world, "c", &["10.0.0.8"]).unwrap()[0].to_string(), "10.0.0.8");
 }
@@ -175,10 +176,10 @@ fn journal_keeps_a_limited_number_of_released_addresses() {
     let mut max_recorded = 0;
     for _ in 0..MAX_RELEASED + 100 {
         world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
-        for record in world.apply(Update::Shut(key.clone())).unwrap().records {
+        for record in world.apply(Update::InterfaceDown(key.clone())).unwrap().records {
             match record {
                 Record::Released(_, _, address) => kept.insert(address),
-                Record::Forgotten(_, _, address) => kept.remove(&address),
+                Record::ReleaseForgotten(_, _, address) => kept.remove(&address),
                 _ => continue,
             };
         }
@@ -194,9 +195,9 @@ fn check(change: impl Fn(&mut Rows, &mut Rows), listed: &Listed) -> Vec<String> 
     world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
     let choice = choice(&world, &key);
     let mut host: Rows = lower(&Choice::Endpoint(choice.clone()), None).into_iter().collect();
-    let mut pod = inside(&choice);
+    let mut pod = rows_inside_pod(&choice);
     change(&mut host, &mut pod);
-    differences(&choice, Sides { host: &host, inside: &pod }, listed)
+    interface_differences(&choice, ObservedRows { host: &host, inside: &pod }, listed)
 }
 
 fn listed() -> Listed {
@@ -266,7 +267,7 @@ fn check_accepts_changes_listed_by_later_plugin() {
 
 /// Returns the value of the first label that this node publishes for a pod.
 fn published_label(world: &World, key: &AttachmentKey) -> Option<String> {
-    let record = world.decide(&Scope::Endpoint(key.clone())).record?;
+    let record = world.decide(&Scope::Endpoint(key.clone())).published_endpoint?;
     record.labels.values().next().map(|label| label.as_str().to_owned())
 }
 
@@ -304,7 +305,7 @@ fn address_of_running_pod_is_reused_last() {
     let mut world = world();
     let running = |pod: &str, addresses: &[&str]| {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        Update::Running(pod.parse().unwrap(), addresses)
+        Update::RunningPod(pod.parse().unwrap(), addresses)
     };
     world.apply(running("default/old", &["10.0.0.2", "fd00:0::2"])).unwrap();
     world.apply(running("default/agent", &["172.30.0.1"])).unwrap();
@@ -346,7 +347,7 @@ fn host_port_maps_to_only_one_pod() {
         world.apply(Update::Attach(Attach { host_ports, ..attach(&key("e", "eth0"), "blue", &[]) })).is_ok()
     };
     assert!(!again(&mut world));
-    world.apply(Update::Shut(key("a", "eth0"))).unwrap();
+    world.apply(Update::InterfaceDown(key("a", "eth0"))).unwrap();
     assert!(again(&mut world));
 }
 
@@ -365,7 +366,7 @@ fn bandwidth_is_limited_on_sending_side_of_veth() {
     };
     let node = limits(lower(&Choice::Endpoint(choice.clone()), None).into_iter().collect());
     assert_eq!(node, ["qdisc tbf rate 1000000bps burst 100ms limit 131072b dev tt0123456789ab"]);
-    let pod = limits(inside(&choice));
+    let pod = limits(rows_inside_pod(&choice));
     assert_eq!(pod, ["qdisc tbf rate 2000000bps burst 100ms limit 131072b dev eth0"]);
 }
 
@@ -386,7 +387,7 @@ fn network_change_reports_pods_with_outdated_settings() {
     assert_eq!(codes(&world), ["AttachmentChanged"]);
     world.apply(Update::Attach(attach(&key("b", "eth0"), "blue", &[]))).unwrap();
     assert_eq!(codes(&world), ["MixedAttachments"]);
-    world.apply(Update::Shut(key("a", "eth0"))).unwrap();
+    world.apply(Update::InterfaceDown(key("a", "eth0"))).unwrap();
     assert_eq!(codes(&world), [""; 0]);
     let without_ipv6 = Network { pools: bridged.pools[..1].to_vec(), ..bridged };
     world.apply(Update::Network(without_ipv6.name.clone(), Some(without_ipv6))).unwrap();
@@ -399,7 +400,8 @@ fn gso_size_is_limited_if_network_may_use_sleeve() {
     let mut world = world();
     let key = key("a", "eth0");
     world.apply(Update::Attach(attach(&key, "blue", &[]))).unwrap();
-    let size = |world: &World| inside(&choice(world, &key)).link(&key.interface).unwrap().gso_max_size;
+    let size =
+        |world: &World| rows_inside_pod(&choice(world, &key)).link(&key.interface).unwrap().gso_max_size;
     assert_eq!(size(&world), None);
     let mut network = world.networks.get(&"blue".parse().unwrap()).unwrap().clone();
     network.paths = vec![Path::Vxlan, Path::Sleeve];
@@ -421,7 +423,7 @@ fn attach_waits_for_pod_object_and_publishes_its_ports_and_account() {
     let pod = PodObject { ports: vec![port.clone()], ..PodObject::default() };
     world.apply(Update::Pod(wanted.pod.clone(), Some(pod.clone()))).unwrap();
     world.apply(Update::Attach(wanted.clone())).unwrap();
-    let published = |world: &World| world.decide(&Scope::Endpoint(key.clone())).record.unwrap();
+    let published = |world: &World| world.decide(&Scope::Endpoint(key.clone())).published_endpoint.unwrap();
     assert_eq!((published(&world).ports.to_vec(), published(&world).service_account), (vec![port], None));
     let pod = PodObject { service_account: "web".parse().ok(), ..pod };
     let effects = world.apply(Update::Pod(wanted.pod, Some(pod))).unwrap();

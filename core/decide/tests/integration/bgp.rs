@@ -159,7 +159,7 @@ fn routers_have_alternative_if_other_nodes_announce_same_services() {
     let router = object("BGPPeer", "r1", "peerIP: 192.0.2.1, asNumber: 65000");
     let has_stand_in = |objects: &[&String]| {
         let objects: Vec<String> = objects.iter().copied().cloned().collect();
-        query::has_bgp_stand_in(&world(1, &objects))
+        query::has_bgp_failover(&world(1, &objects))
     };
     assert!(has_stand_in(&[&services, &router]));
     assert!(!has_stand_in(&[&services]) && !has_stand_in(&[&router]));

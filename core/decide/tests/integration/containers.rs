@@ -8,10 +8,10 @@ use std::sync::Arc;
 use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::{Element, ElementValue, Link, Row};
-use tartan_decide::query::added;
+use tartan_decide::query::add_result;
 use tartan_decide::{
-    Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, Scope, Update, Ways, World,
-    inside, lower, query,
+    Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, RoutingState, Scope, Update,
+    World, lower, query, rows_inside_pod,
 };
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
@@ -115,7 +115,7 @@ fn reserved_address_is_held_until_used_or_expired() {
     );
     assert_eq!(world.ipam.used(&network, &block), Some(2));
     // The second reservation expires unused.
-    world.apply(Update::Rested((network.clone(), block, "10.0.0.3".parse().unwrap()))).unwrap();
+    world.apply(Update::CooldownEnded((network.clone(), block, "10.0.0.3".parse().unwrap()))).unwrap();
     assert_eq!(world.ipam.used(&network, &block), Some(1));
     assert_eq!(reserve(&mut world, "10.0.0.0/16", Some("10.0.0.3")).unwrap(), "10.0.0.3/32");
     // Docker reserves the same address again when it retries a failed start.
@@ -181,7 +181,7 @@ fn traffic_is_blocked_until_container_labels_are_known() {
     );
     assert!(host_end(&rows).up, "the container must see a link with a carrier");
     assert!(rows.iter().all(is_link_setup), "{rows:?}");
-    assert_eq!(world.decide(&Scope::Endpoint(web.clone())).record, None);
+    assert_eq!(world.decide(&Scope::Endpoint(web.clone())).published_endpoint, None);
     let description = Description {
         pod: "default/shop-web-1".parse().unwrap(),
         labels: [("app", "web"), ("tier", "back")].map(|(key, value)| (key.into(), value.into())).into(),
@@ -191,7 +191,7 @@ fn traffic_is_blocked_until_container_labels_are_known() {
     assert!(effects.dirty.contains(&Scope::Endpoint(web.clone())));
     assert!(matches!(effects.records.as_slice(), [Record::Endpoint(_)]), "{:?}", effects.records);
     assert!(choice(&world, &web).open);
-    let published = world.decide(&Scope::Endpoint(web.clone())).record.unwrap();
+    let published = world.decide(&Scope::Endpoint(web.clone())).published_endpoint.unwrap();
     let labels: Vec<&str> = published.labels.values().map(|value| value.as_str()).collect();
     assert_eq!(labels, ["web", "front"], "labels given at attach override the container's labels");
     assert_eq!((published.pod, published.names), (description.pod.clone(), description.names.clone()));
@@ -212,7 +212,10 @@ fn container_does_not_wait_for_labels_if_policy_is_disabled() {
     wanted.container.as_mut().unwrap().awaits_labels = true;
     world.apply(Update::Attach(wanted)).unwrap();
     assert!(choice(&world, &web).open);
-    assert!(world.decide(&Scope::Endpoint(web)).record.is_some(), "other nodes need to resolve its name");
+    assert!(
+        world.decide(&Scope::Endpoint(web)).published_endpoint.is_some(),
+        "other nodes need to resolve its name"
+    );
 }
 
 #[test]
@@ -301,7 +304,7 @@ fn container_resolves_names_only_in_its_own_networks() {
 
 struct NoRoutes;
 
-impl Ways for NoRoutes {
+impl RoutingState for NoRoutes {
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }
@@ -450,11 +453,12 @@ fn container_routes_coexist_with_docker_routes() {
         world.apply(Update::Attach(wanted)).unwrap();
         let place = NetnsPlace { path: "/run/docker/netns/x".into(), device: 4, inode: 7 };
         assert!(world.workloads.endpoint(&key).unwrap().endpoint.is_outside());
-        world.apply(Update::Entered(key.clone(), place, "eth5".parse().unwrap())).unwrap();
+        world.apply(Update::MovedIntoContainer(key.clone(), place, "eth5".parse().unwrap())).unwrap();
         assert!(!world.workloads.endpoint(&key).unwrap().endpoint.is_outside());
         let choice = choice(&world, &key);
-        let reported: Vec<String> = added(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
-        let rows = inside(&choice);
+        let reported: Vec<String> =
+            add_result(&choice).routes.iter().map(|route| route.dst.to_string()).collect();
+        let rows = rows_inside_pod(&choice);
         assert!(rows.link(&"eth5".parse().unwrap()).is_some());
         let metrics = rows.iter().filter_map(|row| match row {
             Row::Route(route) => Some(route.metric),
@@ -492,7 +496,7 @@ fn podman_eth0_gets_default_route_and_ports_in_any_order() {
         }
         let [first, other] = ["eth0", "eth1"].map(|interface| choice(&world, &key("web", interface)));
         let metric = |choice: &EndpointChoice, dst: &str| {
-            let (dst, rows): (Cidr, _) = (dst.parse().unwrap(), inside(choice));
+            let (dst, rows): (Cidr, _) = (dst.parse().unwrap(), rows_inside_pod(choice));
             let metrics = rows.iter().filter_map(|row| match row {
                 Row::Route(route) if route.dst == dst => Some(route.metric),
                 _ => None,

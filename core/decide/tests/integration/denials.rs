@@ -8,7 +8,7 @@ use std::time::Duration;
 use tartan_api::verb::DeniedRow;
 use tartan_dataplane::Denial;
 use tartan_dataplane::policy::Direction;
-use tartan_decide::{Attach, Denials, MOST_DENIALS, MOST_DENIALS_OF_ONE, Update, World, query};
+use tartan_decide::{Attach, Denials, MAX_DENIALS, MAX_DENIALS_PER_SOURCE, Update, World, query};
 use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, Uplink};
 use tartan_objects::object::{Object, parse};
 
@@ -98,7 +98,7 @@ fn denial(direction: Direction, (source, from): (&str, u16), (destination, to): 
 fn record_denials(world: &World, denials: &[Denial]) -> Denials {
     let mut all = Denials::default();
     for (second, denial) in (1..).zip(denials) {
-        all.note(world, denial, Duration::from_secs(second));
+        all.record(world, denial, Duration::from_secs(second));
     }
     all
 }
@@ -227,7 +227,7 @@ fn row_keeps_client_and_server_once_connection_is_allowed() {
         apply_batch(&mut world, vec![Update::Policy("default/out".parse().unwrap(), None)]);
         assert_eq!(report_lines(&world, &all), [row("no policy default false", "1 of 60 bytes t1..t1")]);
         // The kernel receives the policy change slightly later, so it denies one more packet.
-        all.note(&world, &packet, Duration::from_secs(2));
+        all.record(&world, &packet, Duration::from_secs(2));
         assert_eq!(report_lines(&world, &all), [row("no policy default false", "2 of 120 bytes t1..t2")]);
     }
 }
@@ -240,7 +240,7 @@ fn sender_is_treated_as_server_until_its_port_changes() {
     apply_batch(&mut world, vec![opened, policy("default/closed", "policyTypes: [Ingress]")]);
     let text = line(&rows(&world, &all)[0]);
     assert!(text.starts_with("Ingress default/web -> shop/db tcp Some(50051) None, no policy"), "{text}");
-    all.note(&world, &denial(Direction::Ingress, (DB, 45_000), (WEB, 40_000)), Duration::from_secs(2));
+    all.record(&world, &denial(Direction::Ingress, (DB, 45_000), (WEB, 40_000)), Duration::from_secs(2));
     let text = line(&rows(&world, &all)[0]);
     assert!(
         text.starts_with("Ingress shop/db -> default/web tcp Some(40000) None, default/closed"),
@@ -320,15 +320,15 @@ fn rows_serialize_as_flat_json() {
 fn port_scan_does_not_evict_other_sources() {
     let (world, mut all) = (world(), Denials::default());
     let quiet = denial(Direction::Ingress, (OUTSIDE, 50_000), (DB, 5432));
-    all.note(&world, &quiet, Duration::ZERO);
+    all.record(&world, &quiet, Duration::ZERO);
     for port in 1..=10_000 {
-        all.note(
+        all.record(
             &world,
             &denial(Direction::Ingress, (WEB, 40_000), (DB, port)),
             Duration::from_secs(port.into()),
         );
     }
-    assert_eq!(all.len(), MOST_DENIALS_OF_ONE + 1);
+    assert_eq!(all.len(), MAX_DENIALS_PER_SOURCE + 1);
     let has = |rows: &[DeniedRow], client: &str, port: u16| {
         let is_it = |row: &DeniedRow| {
             let connection = row.connection.as_ref().unwrap();
@@ -339,15 +339,15 @@ fn port_scan_does_not_evict_other_sources() {
     let reported = rows(&world, &all);
     assert!(has(&reported, OUTSIDE, 5432) && has(&reported, WEB, 10_000) && !has(&reported, WEB, 1));
     // When denials from many sources reach the overall limit, the oldest entries are evicted.
-    for host in 0..u32::try_from(MOST_DENIALS).unwrap() + 10 {
+    for host in 0..u32::try_from(MAX_DENIALS).unwrap() + 10 {
         let source = IpAddr::from(Ipv4Addr::from(0x0b00_0000 + host));
-        all.note(&world, &Denial { source, ..quiet }, Duration::from_secs(20_000));
+        all.record(&world, &Denial { source, ..quiet }, Duration::from_secs(20_000));
     }
-    assert_eq!(all.len(), MOST_DENIALS);
+    assert_eq!(all.len(), MAX_DENIALS);
     assert!(!has(&rows(&world, &all), OUTSIDE, 5432));
     // The remaining entries keep counting packets.
     let last = Denial { source: IpAddr::from(Ipv4Addr::from(0x0b00_0000 + 4000)), ..quiet };
-    all.note(&world, &last, Duration::from_secs(30_000));
-    assert_eq!(all.len(), MOST_DENIALS);
+    all.record(&world, &last, Duration::from_secs(30_000));
+    assert_eq!(all.len(), MAX_DENIALS);
     assert!(rows(&world, &all).iter().any(|row| row.packets == 2));
 }

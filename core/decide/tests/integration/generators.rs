@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use tartan_decide::{
-    AddressRequest, Attach, Choice, Description, EgressRules, Loan, Reservation, Scope, Seal, Update, World,
+    AddressRequest, Attach, Choice, Description, EgressRules, Loan, PeerEncryption, Reservation, Scope,
+    Update, World,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Cipher, Container, Encryption, Family, HostPort, InterfaceAddress, Mac,
@@ -70,11 +71,13 @@ fn path_updates() -> impl Strategy<Value = Update> {
         let (sleeve, vxlan) = (Some(Cipher::Aes256Gcm), Some(Cipher::Aes256Gcm));
         let seal = match kind {
             0 => None,
-            1 => Some(Seal { no_keys: Some("wrong password".into()), ..Seal::default() }),
-            2 => Some(Seal { sleeve, no_ipsec: Some("no ESP".into()), ..Seal::default() }),
-            _ => Some(Seal { sleeve, vxlan, ..Seal::default() }),
+            1 => Some(PeerEncryption { no_keys: Some("wrong password".into()), ..PeerEncryption::default() }),
+            2 => {
+                Some(PeerEncryption { sleeve, no_ipsec: Some("no ESP".into()), ..PeerEncryption::default() })
+            }
+            _ => Some(PeerEncryption { sleeve, vxlan, ..PeerEncryption::default() }),
         };
-        Update::Seal(id(n), seal)
+        Update::PeerEncryption(id(n), seal)
     });
     let own = prop::option::of(any::<bool>()).prop_map(|end| Update::Sleeve(end.map(sleeve)));
     let transport = (0usize..2, any::<bool>()).prop_map(|(at, is_set)| {
@@ -194,7 +197,7 @@ fn container_updates() -> impl Strategy<Value = Update> {
     (0u8..6, 0u8..3).prop_map(|(n, kind)| {
         if kind == 0 {
             let place = NetnsPlace { path: "/run/netns/x".into(), device: 4, inode: 99 };
-            return Update::Entered(key(n), place, "eth1".parse().unwrap());
+            return Update::MovedIntoContainer(key(n), place, "eth1".parse().unwrap());
         }
         let description = Description {
             pod: format!("default/p{kind}").parse().unwrap(),
@@ -217,7 +220,7 @@ fn loan_updates() -> impl Strategy<Value = Update> {
         match kind {
             0 => Update::LendsAddresses,
             1 => Update::Lend(loan),
-            2 => Update::Unlend(loan),
+            2 => Update::LoanEnded(loan),
             _ => Update::Borrowed(loan),
         }
     })
@@ -492,7 +495,7 @@ pub(crate) fn any_update() -> impl Strategy<Value = Update> {
             .prop_map(|(at, f, n)| Update::Block(name(at), block(at, f, n), None)),
         1 => (0usize..2).prop_map(|at| Update::ClaimLost(name(at))),
         1 => (0usize..2, prop_oneof![Just(4u8), Just(6)], 0u8..4)
-            .prop_map(|(at, f, n)| Update::Held(name(at), block(at, f, n))),
+            .prop_map(|(at, f, n)| Update::RestoredBlock(name(at), block(at, f, n))),
         2 => object_updates(),
         4 => policy_object_updates(),
         1 => (1u8..3).prop_map(|n| Update::StoreServers([SocketAddr::new([192, 0, 2, n].into(), 2379)].into())),
@@ -521,10 +524,10 @@ pub(crate) fn any_update() -> impl Strategy<Value = Update> {
         2 => (0u8..6).prop_map(|n| Update::Added(key(n))),
         2 => (0u8..6).prop_map(|n| Update::Detach(key(n))),
         2 => (0u8..6, prop::option::of(any::<bool>())).prop_map(|(n, is_held)| Update::Authorizer(key(n), is_held)),
-        2 => (0u8..6).prop_map(|n| Update::Shut(key(n))),
+        2 => (0u8..6).prop_map(|n| Update::InterfaceDown(key(n))),
         1 => (0usize..2, 0u8..4, 2u128..7).prop_map(|(at, n, position)| {
             let block = block(at, 4, n);
-            Update::Rested((name(at), block, block.nth(position).unwrap()))
+            Update::CooldownEnded((name(at), block, block.nth(position).unwrap()))
         }),
     ]
 }

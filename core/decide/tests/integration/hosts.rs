@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, FailsafeRule, PolicyRow, Stage};
-use tartan_decide::{Choice, Scope, Update, Ways, World, lower, query};
+use tartan_decide::{Choice, RoutingState, Scope, Update, World, lower, query};
 use tartan_model::{Family, IfName, NetworkName, NodeId, ProtocolNumber};
 use tartan_objects::object::{Object, parse};
 
@@ -206,7 +206,7 @@ fn conditions_report_ineffective_objects() {
 
 struct NoRoutes;
 
-impl Ways for NoRoutes {
+impl RoutingState for NoRoutes {
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }

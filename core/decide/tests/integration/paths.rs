@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Party};
 use tartan_api::verb::{PeerRow, RouteRow};
-use tartan_decide::{Probed, Scope, Seal, Update, Ways, World, query};
+use tartan_decide::{PeerEncryption, ProbeSummary, RoutingState, Scope, Update, World, query};
 use tartan_model::{
     AttachmentKey, Cidr, Cipher, Family, Mtu, NetworkName, NoUplink, Node, NodeId, Path, PathFault,
     ProtocolNumber, PublicKey, SleeveEnd, Uplink,
@@ -91,7 +91,7 @@ fn routes_to_peers(world: &World) -> Vec<String> {
 }
 
 fn peer_row(world: &World, name: &str) -> PeerRow {
-    let rows = query::report_peers(world, |_| None, |_| Probed::default());
+    let rows = query::report_peers(world, |_| None, |_| ProbeSummary::default());
     rows.into_iter().find(|row| row.node.to_string() == name).unwrap()
 }
 
@@ -352,11 +352,16 @@ fn encryption_uses_vxlan_with_ipsec_or_falls_back_to_sleeve() {
     let no_keys = vec![direct(), "NoKeys".into()];
     assert_eq!(row(&world), (Path::Vxlan, false, None, no_keys), "unencrypted VXLAN packets are dropped");
     let why = Some("wrong password".to_owned());
-    world.apply(Update::Seal(id(2), Some(Seal { no_keys: why, ..Seal::default() }))).unwrap();
+    world
+        .apply(Update::PeerEncryption(
+            id(2),
+            Some(PeerEncryption { no_keys: why, ..PeerEncryption::default() }),
+        ))
+        .unwrap();
     assert_eq!(query::missing_keys(&world, &id(2)).unwrap().to_string(), "no keys with n2: wrong password");
     let cipher = Some(Cipher::Aes256Gcm);
-    let sealed = Seal { sleeve: cipher, vxlan: cipher, ..Seal::default() };
-    world.apply(Update::Seal(id(2), Some(sealed.clone()))).unwrap();
+    let sealed = PeerEncryption { sleeve: cipher, vxlan: cipher, ..PeerEncryption::default() };
+    world.apply(Update::PeerEncryption(id(2), Some(sealed.clone()))).unwrap();
     assert_eq!(row(&world), (Path::Vxlan, true, cipher, vec![direct()]));
     assert_eq!(query::missing_keys(&world, &id(2)), None);
     // ESP is a separate IP protocol, which many firewalls block even if they allow UDP.
@@ -366,7 +371,9 @@ fn encryption_uses_vxlan_with_ipsec_or_falls_back_to_sleeve() {
     assert_eq!(peer(&world, "n2").1[1], why);
     set_fault(&mut world, Path::Vxlan, None);
     let no_ipsec = Some("n2 has no ESP".to_owned());
-    world.apply(Update::Seal(id(2), Some(Seal { vxlan: None, no_ipsec, ..sealed }))).unwrap();
+    world
+        .apply(Update::PeerEncryption(id(2), Some(PeerEncryption { vxlan: None, no_ipsec, ..sealed })))
+        .unwrap();
     assert_eq!(row(&world), (Path::Sleeve, true, cipher, vec![direct(), "NoIpsec".into()]));
     assert_eq!(query::pod_mtu(&world, world.networks.iter().next().unwrap()).map(u32::from), Some(1416));
 }
@@ -375,8 +382,8 @@ fn encryption_uses_vxlan_with_ipsec_or_falls_back_to_sleeve() {
 fn preferred_encryption_sends_plaintext_until_keys_exist() {
     let mut world = with_sleeve("paths: [direct], encryption: preferred");
     assert_eq!(peer(&world, "n2").0, Some("direct".into()));
-    let seal = Seal { sleeve: Some(Cipher::Aes256Gcm), ..Seal::default() };
-    world.apply(Update::Seal(id(2), Some(seal))).unwrap();
+    let seal = PeerEncryption { sleeve: Some(Cipher::Aes256Gcm), ..PeerEncryption::default() };
+    world.apply(Update::PeerEncryption(id(2), Some(seal))).unwrap();
     assert_eq!(peer(&world, "n2").0, Some("sleeve".into()));
 }
 
@@ -388,8 +395,8 @@ fn traffic_stays_encrypted_until_both_nodes_drop_their_keys() {
     {
         let mut world = with_sleeve(&format!("paths: [{paths}], encryption: required"));
         let no_ipsec = Some("n2 has no ESP".to_owned());
-        let seal = Seal { sleeve: Some(Cipher::Aes256Gcm), no_ipsec, ..Seal::default() };
-        world.apply(Update::Seal(id(2), Some(seal))).unwrap();
+        let seal = PeerEncryption { sleeve: Some(Cipher::Aes256Gcm), no_ipsec, ..PeerEncryption::default() };
+        world.apply(Update::PeerEncryption(id(2), Some(seal))).unwrap();
         let plain = network(&format!("paths: [{paths}]"));
         world.apply(Update::Network(plain.name.clone(), Some(plain))).unwrap();
         let selected_path = |world: &World| {
@@ -401,7 +408,7 @@ fn traffic_stays_encrypted_until_both_nodes_drop_their_keys() {
         let setup = query::sleeve_setup(&world).expect("keys are in use");
         assert!(setup.peers[&id(2)].is_on_vxlan, "the peer waits for this node's kernel");
 
-        world.apply(Update::Seal(id(2), None)).unwrap();
+        world.apply(Update::PeerEncryption(id(2), None)).unwrap();
         let (path, sealed, _) = selected_path(&world);
         assert_eq!((path, sealed), (Some(best), false), "{paths}");
     }
@@ -468,7 +475,7 @@ struct StubRoutes {
     router: Option<&'static str>,
 }
 
-impl Ways for StubRoutes {
+impl RoutingState for StubRoutes {
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow> {
         let dst: Cidr = self.learned?.parse().unwrap();
         dst.contains(to).then(|| RouteRow {

@@ -177,7 +177,7 @@ fn pods_keep_addresses_when_pools_are_added_or_deleted() {
     assert_eq!(blocks(&world), ["10.7.0.0/26", "10.244.0.0/26"]);
     let is_open = |world: &World, pod| matches!(world.decide(&Scope::Endpoint(key(pod))).choice, Some(Choice::Endpoint(it)) if it.open);
     assert!(is_open(&world, "a") && is_open(&world, "b"));
-    world.apply(Update::Shut(key("a"))).unwrap();
+    world.apply(Update::InterfaceDown(key("a"))).unwrap();
     settle(&mut world);
     assert_eq!(blocks(&world), ["10.7.0.0/26"], "the old block is returned with its last pod");
     world.apply(deleted("ippool/pods")).unwrap();
@@ -245,7 +245,7 @@ fn node_holds_block_of_namespace_pool_only_while_pods_use_it() {
     apply_metadata(&mut world, "Namespace", "default", "labels: {team: a}");
     assert_eq!(add(&mut world, "b").unwrap(), "10.8.0.2");
     assert_eq!(add(&mut world, "c").unwrap(), "10.8.0.3");
-    world.apply(Update::Shut(key("a"))).unwrap();
+    world.apply(Update::InterfaceDown(key("a"))).unwrap();
     settle(&mut world);
     assert_eq!(blocks(&world), ["10.8.0.0/26"]);
 }
@@ -437,18 +437,18 @@ fn released_address_is_not_reused_during_cooldown() {
     apply_pool(&mut world, "pods", TINY_BLOCKS);
     assert_eq!(world.networks.cooldown(&default()).as_secs(), 60);
     assert_eq!(add(&mut world, "a").unwrap(), "10.7.0.2");
-    world.apply(Update::Shut(key("a"))).unwrap();
+    world.apply(Update::InterfaceDown(key("a"))).unwrap();
     settle(&mut world);
     assert_eq!(add(&mut world, "b").unwrap(), "10.7.0.6");
-    let resting = world.ipam.resting().first().unwrap().clone();
+    let resting = world.ipam.in_cooldown().first().unwrap().clone();
     assert_eq!(resting.2.to_string(), "10.7.0.2");
-    world.apply(Update::Rested(resting)).unwrap();
+    world.apply(Update::CooldownEnded(resting)).unwrap();
     settle(&mut world);
     assert_eq!(add(&mut world, "c").unwrap(), "10.7.0.2");
     // A recreated pod may request its previous address during the cooldown.
-    world.apply(Update::Shut(key("c"))).unwrap();
+    world.apply(Update::InterfaceDown(key("c"))).unwrap();
     assert_eq!(add_with_ips(&mut world, "c", &["10.7.0.2"]).unwrap(), "10.7.0.2");
-    assert!(world.ipam.resting().is_empty());
+    assert!(world.ipam.in_cooldown().is_empty());
 }
 
 /// The agent restores a removed interface if it fails to record the removal in the journal.
@@ -459,9 +459,9 @@ fn restoring_interface_cancels_cooldown_of_its_address() {
     apply_pool(&mut world, "pods", TINY_BLOCKS);
     assert_eq!(add(&mut world, "a").unwrap(), "10.7.0.2");
     let endpoint = world.workloads.endpoint(&key("a")).unwrap().endpoint.clone();
-    world.apply(Update::Shut(key("a"))).unwrap();
-    world.apply(Update::Restored(endpoint)).unwrap();
-    assert!(world.ipam.resting().is_empty());
+    world.apply(Update::InterfaceDown(key("a"))).unwrap();
+    world.apply(Update::RestoredEndpoint(endpoint)).unwrap();
+    assert!(world.ipam.in_cooldown().is_empty());
     assert!(add_with_ips(&mut world, "b", &["10.7.0.2"]).is_err());
 }
 
@@ -535,7 +535,7 @@ fn pod_cidr_becomes_usable_when_earlier_pods_are_gone() {
         let expected = format!("pods of node n{holder} have addresses of 10.244.3.0/24");
         assert!(conditions.contains(&expected), "{conditions}");
         if holder == 1 {
-            world.apply(Update::Shut(key("a"))).unwrap();
+            world.apply(Update::InterfaceDown(key("a"))).unwrap();
         } else {
             world.apply(Update::Block(default(), cidr(block), None)).unwrap();
         }

@@ -218,7 +218,7 @@ proptest! {
         }
         let _ = world.apply(Update::InSync);
         for scope in world.scopes() {
-            let record = world.decide(&scope).record;
+            let record = world.decide(&scope).published_endpoint;
             if let Scope::Endpoint(key) = scope {
                 let _ = world.apply(Update::Endpoint(id(THIS), key, record));
             }
@@ -247,8 +247,8 @@ proptest! {
         for update in updates {
             let durable = !matches!(
                 update,
-                Update::Attach(_) | Update::Described(..) | Update::Entered(..)
-                    | Update::Detach(_) | Update::Shut(_) | Update::ClaimLost(_)
+                Update::Attach(_) | Update::Described(..) | Update::MovedIntoContainer(..)
+                    | Update::Detach(_) | Update::InterfaceDown(_) | Update::ClaimLost(_)
             );
             if let Ok(effects) = first.apply(update.clone()) {
                 records.extend(effects.records);
@@ -311,7 +311,7 @@ proptest! {
         let _ = world.apply(Update::Network(name(1), None));
         let _ = world.apply(Update::Network(name(0), Some(sample_network(0, 0, "attachment: routed"))));
         let blocks: Vec<_> = world.ipam.blocks().map(|(network, block, _)| (network.clone(), *block)).collect();
-        let _ = world.apply(Update::Left);
+        let _ = world.apply(Update::LeftCluster);
         let _ = world.apply(Update::Block(name(0), block(0, 4, n), None));
         let _ = world.apply(Update::Block(name(0), block(0, 4, n), Some(id(THIS))));
         let _ = world.apply(Update::InSync);
@@ -431,25 +431,25 @@ fn replay_journal(records: &[Record]) -> Vec<Update> {
                 endpoints.remove(&key);
             }
             Record::Released(network, block, address) => {
-                released.retain(|update| *update != Update::Released(network.clone(), block, address));
-                released.push(Update::Released(network, block, address));
+                released.retain(|update| *update != Update::RestoredRelease(network.clone(), block, address));
+                released.push(Update::RestoredRelease(network, block, address));
             }
-            Record::Forgotten(network, block, address) => {
-                released.retain(|update| *update != Update::Released(network.clone(), block, address));
+            Record::ReleaseForgotten(network, block, address) => {
+                released.retain(|update| *update != Update::RestoredRelease(network.clone(), block, address));
             }
             Record::Bridge(network, number) => updates.push(Update::Bridge(network, number)),
             Record::Epoch(number) => updates.push(Update::Epoch(number)),
             Record::Uplink(uplink) => updates.push(Update::LastUplink(uplink)),
-            Record::Held(network, block) => updates.push(Update::Held(network, block)),
-            Record::HeldNoMore(network, block) => {
-                updates.retain(|update| *update != Update::Held(network.clone(), block))
+            Record::BlockHeld(network, block) => updates.push(Update::RestoredBlock(network, block)),
+            Record::BlockGivenUp(network, block) => {
+                updates.retain(|update| *update != Update::RestoredBlock(network.clone(), block))
             }
             Record::PathFault(peer, path, fault) => {
                 updates.push(Update::PathState(peer, path, PathState { fault, mtu: None }))
             }
         }
     }
-    updates.extend(endpoints.into_values().map(Update::Restored));
+    updates.extend(endpoints.into_values().map(Update::RestoredEndpoint));
     updates.extend(released);
     updates
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tartan_api::explain::{Explain, Explanation, Layer, Party, Verdict};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{
-    Attach, CacheInvalidation, Lasts, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
-    RefusedCall, Scope, Update, Ways, World, query,
+    AnswerLifetime, Attach, CacheInvalidation, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
+    RefusedRequest, RoutingState, Scope, Update, World, query,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, ProtocolNumber, Uplink,
@@ -143,12 +143,12 @@ fn question(proxy: &str, client: &str, server: &str) -> ProxyQuestion {
     ProxyQuestion {
         proxy: key(proxy),
         client: client.parse().unwrap(),
-        is_origin: false,
+        is_original_client: false,
         client_port: 40_000,
         server: format!("{server}:80").parse().unwrap(),
         principal: String::new(),
         own_principal: String::new(),
-        forwarded: String::new(),
+        forwarded_principal: String::new(),
     }
 }
 
@@ -160,7 +160,7 @@ fn spiffe(account: &str) -> String {
 /// Returns the verdict for an HTTP request, or the reason why no rules were evaluated.
 fn evaluate(world: &World, input: &ProxyQuestion, request: &str) -> String {
     match query::answer_proxy(world, input) {
-        ProxyAnswer::Calls { calls, by_istio, .. } => {
+        ProxyAnswer::Rules { rules: calls, by_istio, .. } => {
             let http = NormalizedRequest::from(&request.parse::<HttpRequest>().unwrap());
             format!("{:?}", calls.evaluate(&ProxyRequest { http: Some(http), by_istio }).0)
         }
@@ -173,7 +173,7 @@ fn evaluate(world: &World, input: &ProxyQuestion, request: &str) -> String {
 fn sidecar_gets_request_rules_of_its_pod() {
     let world = with_sockets(shop(MESH));
     let by_frontend = question("web", FRONTEND, WEB);
-    assert_eq!(query::answer_proxy(&world, &by_frontend).lasts(), Lasts::WhileEndsStay);
+    assert_eq!(query::answer_proxy(&world, &by_frontend).lifetime(), AnswerLifetime::UntilEndpointsChange);
     for (client, request, expected) in [
         (FRONTEND, "GET /api/x", "Allow"),
         (FRONTEND, "POST /api/x", "Deny"),
@@ -210,7 +210,7 @@ fn answer_is_unknown_for_unauthorized_proxy_or_before_sync() {
     }
     apply_batch(&mut world, [Update::Detach(key("web"))]);
     assert_eq!(query::answer_proxy(&world, &input), ProxyAnswer::Unknown, "the pod is being removed");
-    assert!(query::proxied(&world).all(|pod| pod.key != key("web")));
+    assert!(query::proxied_pods(&world).all(|pod| pod.key != key("web")));
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn node_is_allowed_but_clients_masqueraded_as_node_are_not() {
         );
     }
     let from = |origin: &str| {
-        let input = ProxyQuestion { is_origin: true, ..question("web", origin, WEB) };
+        let input = ProxyQuestion { is_original_client: true, ..question("web", origin, WEB) };
         evaluate(&world, &input, "POST /admin")
     };
     assert_eq!(from(NODE), "Allow");
@@ -279,7 +279,7 @@ fn external_client_needs_mesh_certificate_to_match_service_account() {
 fn forwarded_identity_is_trusted_only_from_waypoint() {
     let world = with_sockets(shop(MESH));
     let by = |proxy: &str, server: &str, client: &str, account: &str| {
-        let input = ProxyQuestion { forwarded: spiffe(account), ..question(proxy, client, server) };
+        let input = ProxyQuestion { forwarded_principal: spiffe(account), ..question(proxy, client, server) };
         evaluate(&world, &input, "GET /api")
     };
     assert_eq!(by("waypoint", BEHIND, FRONTEND, "shop/frontend"), "Allow");
@@ -295,21 +295,23 @@ fn forwarded_identity_is_trusted_only_from_waypoint() {
 #[test]
 fn changes_invalidate_cached_answers() {
     let mut world = with_sockets(shop(MESH));
-    let _ = world.take_touched();
-    assert!(world.take_touched().is_empty());
+    let _ = world.take_invalidation();
+    assert!(world.take_invalidation().is_empty());
     apply_batch(&mut world, pod("jobs", "late", "10.244.1.20", &[]));
-    let CacheInvalidation::Addresses(addresses) = world.take_touched() else { panic!("one pod was added") };
+    let CacheInvalidation::Addresses(addresses) = world.take_invalidation() else {
+        panic!("one pod was added")
+    };
     assert_eq!(addresses, BTreeSet::from(["10.244.1.20".parse::<IpAddr>().unwrap()]));
     let other = policy(&GET_API.replace("GET", "POST"));
     for update in [other, network("policy: true")] {
         apply_batch(&mut world, [update]);
-        assert_eq!(world.take_touched(), CacheInvalidation::All);
+        assert_eq!(world.take_invalidation(), CacheInvalidation::All);
     }
 }
 
 struct NoRoutes;
 
-impl Ways for NoRoutes {
+impl RoutingState for NoRoutes {
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }
@@ -394,21 +396,23 @@ fn conditions_report_unenforceable_request_rules() {
 fn denied_requests_are_reported_with_their_rule() {
     let world = with_sockets(shop(MESH));
     let answer = query::answer_proxy(&world, &question("web", FRONTEND, WEB));
-    let ProxyAnswer::Calls { calls, by_istio, .. } = answer else { panic!("expected request rules") };
+    let ProxyAnswer::Rules { rules: calls, by_istio, .. } = answer else { panic!("expected request rules") };
     let http: HttpRequest = "POST example.com/api".parse().unwrap();
     let (_, step) = calls.evaluate(&ProxyRequest { http: Some(NormalizedRequest::from(&http)), by_istio });
-    let refused = RefusedCall {
+    let refused = RefusedRequest {
         client: FRONTEND.parse().unwrap(),
         server: format!("{WEB}:80").parse().unwrap(),
         http: Some(http),
         account: None,
-        by: step.cloned(),
+        denied_by: step.cloned(),
         count: 3,
         first: Duration::from_secs(1),
         last: Duration::from_secs(2),
     };
-    let stolen = RefusedCall { http: None, account: Some("jobs/batch".into()), by: None, ..refused.clone() };
-    let rows = query::report_refused_calls(&world, &[refused, stolen], |time| format!("t{}", time.as_secs()));
+    let stolen =
+        RefusedRequest { http: None, account: Some("jobs/batch".into()), denied_by: None, ..refused.clone() };
+    let rows =
+        query::report_refused_requests(&world, &[refused, stolen], |time| format!("t{}", time.as_secs()));
     let connections: Vec<_> = rows.iter().map(|row| row.connection.as_ref().unwrap()).collect();
     assert_eq!((rows[0].reason.as_str(), rows[0].packets), ("policy", 3));
     let policy = connections[0].policy.as_ref().unwrap();

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_decide::query::added;
+use tartan_decide::query::add_result;
 use tartan_decide::{
-    AddressRequest, Attach, Choice, Loan, Probed, Refused, Reservation, Scope, SleevePeer, Update, World,
-    query,
+    AddressRequest, Attach, Choice, Loan, ProbeSummary, Refused, Reservation, Scope, SleevePeer, Update,
+    World, query,
 };
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Mac, NetnsPlace, Node, NodeId, Path, PathFault, PublicKey, SleeveEnd,
@@ -134,7 +134,7 @@ fn set_fault(world: &mut World, n: u8, path: Path) {
 
 /// Returns the selected path to n2.
 fn path(world: &World) -> Option<Path> {
-    let rows = query::report_peers(world, |_| None, |_| Probed::default());
+    let rows = query::report_peers(world, |_| None, |_| ProbeSummary::default());
     rows.into_iter().find(|row| row.node.as_str() == "n2").unwrap().path
 }
 
@@ -195,7 +195,7 @@ fn pod_subnet_covers_whole_segment() {
     world.apply(Update::Block("default".parse().unwrap(), block, Some(id(1)))).unwrap();
     attach(&mut world, "web", &["10.32.1.7", "fd00:32:0:1::7"]).unwrap();
     let Some(Choice::Endpoint(choice)) = world.decide(&Scope::Endpoint(key("web"))).choice else { panic!() };
-    let reported = added(&choice);
+    let reported = add_result(&choice);
     let ips: Vec<_> = reported.ips.iter().map(|ip| format!("{} {}", ip.address, ip.gateway)).collect();
     assert_eq!(ips, ["10.32.1.7/12 10.32.0.1", "fd00:32:0:1::7/48 fe80::1"]);
     assert_eq!(choice.gateway_mac, Mac::GATEWAY);
@@ -271,7 +271,7 @@ fn most_recent_attach_determines_pod_location() {
     attach(&mut world, "other", &["10.32.1.9"]).unwrap();
     let since_ms = world.workloads.endpoint(&key("other")).unwrap().endpoint.since_ms;
     assert_eq!(since_ms, 1000);
-    world.apply(Update::Shut(key("other"))).unwrap();
+    world.apply(Update::InterfaceDown(key("other"))).unwrap();
     publish(&mut world, 3, "other", ("10.32.1.9", WEB, 5000));
     attach(&mut world, "other", &["10.32.1.9"]).unwrap();
     assert_eq!(world.workloads.endpoint(&key("other")).unwrap().endpoint.since_ms, 5001);
@@ -331,7 +331,7 @@ fn moved_pod_borrows_its_address_from_block_owner() {
         world.workloads.endpoints().flat_map(|it| it.endpoint.addresses.clone()).collect();
     assert_eq!(addresses, [loan.address]);
     // A loan is valid for one attach, and only while a pod is waiting for the address.
-    world.apply(Update::Shut(key("web"))).unwrap();
+    world.apply(Update::InterfaceDown(key("web"))).unwrap();
     assert_eq!(loans(&world), std::slice::from_ref(&loan));
     world.apply(Update::Borrowed(loan.clone())).unwrap();
     world.apply(Update::Waiting(BTreeSet::new())).unwrap();
@@ -364,7 +364,7 @@ fn only_free_local_addresses_are_lent() {
     assert!(matches!(attach(&mut world, "db", &["10.32.1.8"]), Err(Refused::NotFree(_))));
     let refused = query::admits_pod(&world, &request("10.32.1.8")).unwrap_err();
     assert!(refused.is_temporary(), "the pod may be moving back to this node: {refused}");
-    world.apply(Update::Unlend(loan("10.32.1.8"))).unwrap();
+    world.apply(Update::LoanEnded(loan("10.32.1.8"))).unwrap();
     assert_eq!(query::admits_pod(&world, &request("10.32.1.8")), Ok(()));
     attach(&mut world, "db", &["10.32.1.8"]).unwrap();
 }

@@ -19,7 +19,7 @@ const OUTSIDE: &str = "outside";
 /// Returns a display name for each party that is a bare address without an endpoint. The name is the smallest enclosing
 /// range that a rule or network set mentions, or `outside`.
 pub fn name_sample_addresses<K: Key>(surveys: &[&Survey<'_, K>]) -> AddressNames {
-    let engines = || surveys.iter().map(|survey| survey.book.engine());
+    let engines = || surveys.iter().map(|survey| survey.rulebook.engine());
     let rules = engines().flat_map(|engine| engine.enforced_policies()).flat_map(Policy::all_rules);
     let remotes = rules.flat_map(|rule| rule.own.iter().chain(rule.peers.iter().flatten()));
     let nets = remotes.flat_map(|remote| remote.nets.iter().flatten().chain(&remote.not_nets)).copied();

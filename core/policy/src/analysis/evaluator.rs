@@ -74,8 +74,10 @@ struct ClassKey {
 pub(super) fn protocols<K: Key>(surveys: &[&Survey<'_, K>], family: Family) -> BTreeSet<u8> {
     let [icmp, icmpv6] = ICMP;
     let (own, other) = if family == Family::Ipv4 { (icmp, icmpv6) } else { (icmpv6, icmp) };
-    let named =
-        surveys.iter().flat_map(|survey| survey.book.distinct_port_ranges()).map(|(protocol, ..)| protocol);
+    let named = surveys
+        .iter()
+        .flat_map(|survey| survey.rulebook.distinct_port_ranges())
+        .map(|(protocol, ..)| protocol);
     named.filter(|protocol| *protocol != other).chain(WITH_PORTS).chain([own]).collect()
 }
 

@@ -107,7 +107,7 @@ impl<'a> Groups<'a> {
                 [Some(member.primary), other]
                     .into_iter()
                     .flatten()
-                    .map(move |it| survey.book.address_signature(it))
+                    .map(move |it| survey.rulebook.address_signature(it))
             });
             let key = (traits.collect(), Some(name).filter(|_| kind == Kind::Node));
             let next = numbers.len();

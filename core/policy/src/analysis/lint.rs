@@ -51,8 +51,10 @@ pub fn lint<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
         effects.record_family(of, family);
     }
     let mut findings: Vec<Finding> =
-        of.book.enforced_policies().flat_map(|policy| effects.findings(policy)).collect();
-    findings.extend(of.book.enforced_policies().filter_map(|policy| missing_proxy(of.book.engine(), policy)));
+        of.rulebook.enforced_policies().flat_map(|policy| effects.findings(policy)).collect();
+    findings.extend(
+        of.rulebook.enforced_policies().filter_map(|policy| missing_proxy(of.rulebook.engine(), policy)),
+    );
     findings.extend(effects.is_partial.then(|| incomplete(of)).flatten());
     findings.extend(super::unmatched::multicast_denials(of));
     findings.extend(effects.blocked_tunnels);
@@ -96,7 +98,7 @@ impl Effects {
         if self.is_partial {
             return;
         }
-        let engine = survey.book.engine();
+        let engine = survey.rulebook.engine();
         let mut evaluator = GroupEvaluator::new(engine, &groups, 0, &protocols);
         for own_group in 0..groups.count() {
             // If pod traffic is masqueraded, a node sees pods of other nodes under their node's address.
@@ -125,7 +127,7 @@ impl Effects {
             }
         }
         let selectors: BTreeSet<PeerMatch> =
-            survey.book.enforced_policies().flat_map(Policy::all_rules).flat_map(selectors).collect();
+            survey.rulebook.enforced_policies().flat_map(Policy::all_rules).flat_map(selectors).collect();
         self.matching_selectors
             .extend(selectors.into_iter().filter(|selector| evaluator.any_party_matches(selector)));
     }
@@ -270,7 +272,7 @@ pub(super) fn unmatched_rule(
 /// Reports that the analysis was cut short. The finding names the policy with the most rules, which is the likely
 /// cause.
 fn incomplete<K: Key>(of: &Survey<'_, K>) -> Option<Finding> {
-    let policy = of.book.enforced_policies().max_by_key(|policy| policy.all_rules().count())?.id.clone();
+    let policy = of.rulebook.enforced_policies().max_by_key(|policy| policy.all_rules().count())?.id.clone();
     let message = format!(
         "no policy was checked for rules without effect: the policies distinguish more than {MAX_GROUPS} groups of pods \
          and addresses, so {} groups were left out; lint fewer files at a time, or put addresses into a network set",

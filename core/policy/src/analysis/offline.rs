@@ -107,7 +107,7 @@ impl OfflineCluster {
     /// any node is evaluated at both ends.
     pub fn survey<R>(&self, with: impl FnOnce(&Survey<'_, String>) -> R) -> R {
         let asked = |client: IpAddr, _: IpAddr| EvaluatedEnds::Both(client);
-        with(&Survey { book: &self.book, parties: &self.parties, evaluated_ends: &asked })
+        with(&Survey { rulebook: &self.book, parties: &self.parties, evaluated_ends: &asked })
     }
 
     /// Guesses whether a selector is meant for host endpoints: true if every label key that it uses occurs on a host

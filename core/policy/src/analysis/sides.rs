@@ -68,7 +68,7 @@ impl Sides {
             value: default_allow,
         });
         let unrestricted = pool.span_lists.intern(unrestricted.collect());
-        let mut evaluator = GroupEvaluator::new(survey.book.engine(), groups, number, protocols);
+        let mut evaluator = GroupEvaluator::new(survey.rulebook.engine(), groups, number, protocols);
         let mut row = |own_group: usize, direction: Direction| {
             let Some(peer_classes) = evaluator.peer_classes(own_group, direction) else {
                 return vec![unrestricted; groups.count()];

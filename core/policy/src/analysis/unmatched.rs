@@ -16,7 +16,7 @@ use crate::occupant::Occupant;
 /// Reports selectors that match nothing, in the policies for which `is_wanted` returns true. Reports nothing if there
 /// are no pods at all, because then the policies were probably applied before the workloads.
 pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bool) -> Vec<Finding> {
-    let engine = of.book.engine();
+    let engine = of.rulebook.engine();
     let addresses: BTreeSet<IpAddr> = of.parties.iter().flat_map(|party| &party.addresses).copied().collect();
     let endpoints = || addresses.iter().flat_map(|address| engine.endpoints_at(*address));
     if endpoints().all(|(_, endpoint)| endpoint.is_host()) {
@@ -38,7 +38,7 @@ pub fn unmatched<K: Key>(of: &Survey<'_, K>, is_wanted: &dyn Fn(&PolicyId) -> bo
     };
     let mut findings: BTreeSet<Finding> =
         multicast_denials(of).into_iter().filter(|it| is_wanted(&it.policy)).collect();
-    for policy in of.book.enforced_policies().filter(|policy| is_wanted(&policy.id)) {
+    for policy in of.rulebook.enforced_policies().filter(|policy| is_wanted(&policy.id)) {
         if !selecting.contains(&policy.id) {
             findings.insert(selects_no_endpoint(policy));
             continue;
@@ -66,7 +66,7 @@ pub(super) fn multicast_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
         let mut nets = rule.peers.iter().flatten().flat_map(|remote| remote.nets.iter().flatten());
         rule.action == Action::Deny && nets.any(is_group)
     };
-    let engine = of.book.engine();
+    let engine = of.rulebook.engine();
     let selects_pod = |id: &PolicyId| {
         let endpoints = of
             .parties
@@ -96,5 +96,5 @@ pub(super) fn multicast_denials<K: Key>(of: &Survey<'_, K>) -> Vec<Finding> {
             selector: None,
         })
     };
-    of.book.enforced_policies().filter_map(finding).collect()
+    of.rulebook.enforced_policies().filter_map(finding).collect()
 }

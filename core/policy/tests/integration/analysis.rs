@@ -346,7 +346,7 @@ fn graph_keeps_a_nodes_own_pods_in_their_group() {
         let asked = |client: IpAddr, server: IpAddr| {
             if own.addresses.contains(&server) { EvaluatedEnds::Neither } else { EvaluatedEnds::Both(client) }
         };
-        edges(&Survey { book: survey.book, parties: survey.parties, evaluated_ends: &asked })
+        edges(&Survey { rulebook: survey.rulebook, parties: survey.parties, evaluated_ends: &asked })
     });
     let of_node: Vec<&Edge> = drawn.iter().filter(|edge| edge.from == ["node:n1"]).collect();
     assert!(of_node.iter().any(|edge| edge.to.contains(&one)), "{drawn:?}");

@@ -257,7 +257,7 @@ impl Member {
                 outside.events.put(ClusterEvent::LoanAsked(loan, Loan { network, address }));
             }
             Output::LoanEnded { network, address } => {
-                let ended = Update::Unlend(Loan { network, address });
+                let ended = Update::LoanEnded(Loan { network, address });
                 outside.events.put(ClusterEvent::Update(ended));
             }
             Output::BarrierAsked(barrier) => {

@@ -432,7 +432,7 @@ impl Reader {
             self.write(Write::Network(name.into(), written));
         }
         if let (ObjectKind::Pod, Ok(pod)) = (kind, name.parse()) {
-            self.update([Update::Running(pod, addresses)]);
+            self.update([Update::RunningPod(pod, addresses)]);
         }
         if let Some(why) = &complaint {
             warn!("{key} is not understood: {why}");

@@ -42,12 +42,12 @@ fn question(server: SocketAddr) -> ProxyQuestion {
     ProxyQuestion {
         proxy: AttachmentKey { container: "web".parse().unwrap(), interface: "eth0".parse().unwrap() },
         client: "192.0.2.7".parse().unwrap(),
-        is_origin: false,
+        is_original_client: false,
         client_port: 40_000,
         server,
         principal: String::new(),
         own_principal: String::new(),
-        forwarded: String::new(),
+        forwarded_principal: String::new(),
     }
 }
 
@@ -74,7 +74,7 @@ fn a_pod_with_a_proxy_is_answered_from_its_add_to_its_del() {
     plain.ok();
     assert_eq!(agent.authorizer().pods(), ["web"]);
     assert!(lets_some_in(&agent));
-    assert!(matches!(agent.ask_for_proxy(question(web)), ProxyAnswer::Calls { .. }));
+    assert!(matches!(agent.ask_for_proxy(question(web)), ProxyAnswer::Rules { .. }));
     let del = agent.del("web");
     agent.tick();
     del.ok();
@@ -148,7 +148,7 @@ fn without_a_service_mesh_proxies_are_answered_and_requests_decide_nothing() {
     agent.settle();
     assert_eq!(agent.authorizer().pods(), ["web"], "nobody's proxy runs into errors");
     assert!(!lets_some_in(&agent));
-    assert!(matches!(agent.ask_for_proxy(question(web)), ProxyAnswer::Calls { .. }));
+    assert!(matches!(agent.ask_for_proxy(question(web)), ProxyAnswer::Rules { .. }));
     cluster.apply(NETWORK);
     agent.settle();
     assert!(lets_some_in(&agent));

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
-    IdentityId, MARK_SHIFT, Own, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage, StageVerdict,
+    IdentityId, LocalPodAddress, MARK_SHIFT, PeerSet, PeerSetEntry, PeerSetId, PortClass, Stage,
+    StageVerdict,
 };
 use tartan_model::{Cidr, Family, IfName, Mac};
 
@@ -123,7 +124,7 @@ pub(super) fn binding(row: &AddressBinding) -> Element {
     Element { comment: row.about.clone(), ..Element::new(set, octets(row.address), Some(verdict)) }
 }
 
-pub(super) fn local_pod(row: &Own) -> Vec<Element> {
+pub(super) fn local_pod(row: &LocalPodAddress) -> Vec<Element> {
     let (family, key) = (Family::of(row.address), octets(row.address));
     let mut all = vec![Element::new(local_pods_set(family), key.clone(), None)];
     if row.is_judged_to_node {

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::policy::{
-    AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, Own, PeerSet, PeerSetId,
-    PeerTier, PolicyRow, Stage, StageVerdict,
+    AddressSet, AddressSetId, Direction, Epoch, HostBinding, Identity, IdentityId, LocalPodAddress, PeerSet,
+    PeerSetId, PeerTier, PolicyRow, Stage, StageVerdict,
 };
 use tartan_model::{Family, IfName};
 
@@ -226,7 +226,8 @@ impl Reader<'_> {
                 let is_judged_to_node = to_node.contains(&address);
                 isolated += usize::from(is_isolated);
                 judged_to_node += usize::from(is_judged_to_node);
-                let own = |address| PolicyRow::Own(Own { address, is_isolated, is_judged_to_node });
+                let own =
+                    |address| PolicyRow::Own(LocalPodAddress { address, is_isolated, is_judged_to_node });
                 self.add_row(address.map(own));
             }
             self.found.is_damaged |= isolated != own.len() || judged_to_node != to_node.len();

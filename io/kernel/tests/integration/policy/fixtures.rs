@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use tartan_dataplane::policy::{
     AddressBinding, AddressSet, AddressSetId, Direction, Epoch, FailsafeRule, HostBinding, Identity,
-    IdentityId, Own, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PolicyTable, PortClass, Stage,
-    StageVerdict,
+    IdentityId, LocalPodAddress, PeerSet, PeerSetEntry, PeerSetId, PeerTier, PolicyRow, PolicyTable,
+    PortClass, Stage, StageVerdict,
 };
 use tartan_dataplane::{Row, Step};
 use tartan_kernel::netns;
@@ -133,7 +133,11 @@ pub(crate) fn binding(direction: Direction, address: &str, identity: u64) -> Row
 }
 
 pub(crate) fn local_pod(address: &str) -> Row {
-    Row::Policy(PolicyRow::Own(Own { address: ip(address), is_isolated: true, is_judged_to_node: true }))
+    Row::Policy(PolicyRow::Own(LocalPodAddress {
+        address: ip(address),
+        is_isolated: true,
+        is_judged_to_node: true,
+    }))
 }
 
 pub(crate) fn create_all(rows: &[Row]) -> Vec<Step> {

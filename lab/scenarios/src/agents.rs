@@ -9,7 +9,7 @@ use tartan_netlab::names::{LabName, LabNode};
 use tartan_netlab::programs::Programs;
 use tartan_netlab::{agent, machine};
 
-use crate::{Lab, Run, holds_within, programs};
+use crate::{Lab, Run, holds_within};
 
 /// How long agents may take to be well.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ impl Lab {
     /// Starts a node's agent and waits until it answers, whether it is healthy or not.
     #[track_caller]
     pub fn start_agent(&self, node: &str) {
-        self.start_agent_of(&programs(), node);
+        self.start_agent_of(self.programs(), node);
     }
 
     /// Restarts a node's agent with the programs of a folder, and waits until it is healthy.

@@ -117,6 +117,11 @@ impl Lab {
         &self.name
     }
 
+    /// Returns the directory of the programs that run this lab.
+    pub fn programs(&self) -> &Path {
+        &self.programs
+    }
+
     /// `tartan lab …` on this lab.
     pub fn lab(&self, args: &[&str]) -> Run {
         self.tartan(["lab", "--name", &self.name].iter().chain(args))

@@ -9,6 +9,7 @@
 )]
 
 mod baseline;
+mod builds;
 mod handshakes;
 mod large_mesh;
 mod members;

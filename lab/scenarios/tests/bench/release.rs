@@ -17,14 +17,14 @@ const COMMANDS: [&str; 2] = ["ADD", "DEL"];
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A node with the programs of a release.
-struct Node {
+pub(crate) struct Node {
     name: &'static str,
     plugin: PathBuf,
     containers: Vec<Container>,
     /// How many links it has without pods.
     links: usize,
     /// What each command took.
-    times: [Vec<Duration>; 2],
+    pub(crate) times: [Vec<Duration>; 2],
 }
 
 /// Two nodes have the programs of today: how far they differ is the noise.
@@ -72,7 +72,7 @@ fn pods_beside_release_0_1_0() {
 
 impl Node {
     /// Makes its containers, numbered from `first` on.
-    fn new(lab: &Lab, name: &'static str, programs: &Path, first: usize) -> Node {
+    pub(crate) fn new(lab: &Lab, name: &'static str, programs: &Path, first: usize) -> Node {
         Node {
             name,
             plugin: programs.join("tartan-cni"),
@@ -83,7 +83,7 @@ impl Node {
     }
 
     /// Connects all containers one after the other, disconnects them, and waits until nothing is left of that.
-    fn add_and_delete(&mut self, lab: &Lab) {
+    pub(crate) fn add_and_delete(&mut self, lab: &Lab) {
         for (command, times) in COMMANDS.iter().zip(&mut self.times) {
             times.extend(self.containers.iter().map(|container| call(&self.plugin, container, command)));
         }

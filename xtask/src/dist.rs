@@ -50,7 +50,7 @@ pub(crate) struct Options {
     /// Pack the programs of this folder, and build nothing.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Build only one of the two, in half the time.
+    /// Build only one of the two.
     #[arg(long, value_name = "WHAT", conflicts_with = "programs")]
     only: Option<Product>,
     /// Where the packages go; without it, target/dist.
@@ -58,7 +58,7 @@ pub(crate) struct Options {
     to: Option<PathBuf>,
 }
 
-/// What can be built. The programs are compiled for each: `crt-static` is a flag for every crate.
+/// What can be built. Both use the same compiled libraries, and only link them differently.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Product {
     /// The Debian package.
@@ -95,13 +95,17 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
 /// # Errors
 /// When the build fails.
 pub(crate) fn build_static(root: &Path) -> Result<PathBuf> {
-    let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let mut build = run::cargo(root, &[BUILD.as_slice(), &["--target", &target]].concat());
     // From Debian 13 on libelf needs zstd, which nobody else links.
     let libelf = run::captured(&mut run::command("pkg-config", root, &["--static", "--libs", "libelf"]))?;
-    let zstd = if libelf.contains("-lzstd") { " -l zstd" } else { "" };
-    run::shown(build.env("RUSTFLAGS", format!("-C target-feature=+crt-static{zstd}")))?;
-    Ok(root.join("target").join(target).join("release"))
+    let zstd: &[&str] = if libelf.contains("-lzstd") { &["-l", "zstd"] } else { &[] };
+    let (built, programs) = (root.join("target/release"), root.join("target/static"));
+    for (program, _) in PROGRAMS {
+        let name = format!("static-{program}");
+        let link = ["rustc", "--release", "--package=tartan-static", "--features=programs", "--bin", &name];
+        run::shown(run::cargo(root, &link).args(["--", "-C", "target-feature=+crt-static"]).args(zstd))?;
+        copy(&built.join(name), &programs.join(program), 0o755)?;
+    }
+    Ok(programs)
 }
 
 fn package(root: &Path, programs: &Path, to: &Path, compression: &str) -> Result<()> {

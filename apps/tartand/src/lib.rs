@@ -19,6 +19,7 @@ pub mod names;
 pub mod node;
 pub mod pods;
 mod poll;
+mod program;
 mod proxies;
 pub mod query;
 pub mod reply;
@@ -27,3 +28,5 @@ pub mod service;
 pub mod state;
 mod tick_timer;
 pub mod tunnel;
+
+pub use program::main;

@@ -1,0 +1,5 @@
+//! `tartan-cni`, to be linked statically.
+
+fn main() -> std::process::ExitCode {
+    tartan_cni::main()
+}

@@ -1,0 +1,5 @@
+//! `tartan`, to be linked statically.
+
+fn main() -> std::process::ExitCode {
+    tartan::main()
+}

@@ -1,0 +1,5 @@
+//! `tartand`, to be linked statically.
+
+fn main() -> std::process::ExitCode {
+    tartand::main()
+}

@@ -1,0 +1,94 @@
+//! The Tartan command line: asks the node's agent and shows its answer.
+
+mod apply;
+mod args;
+mod ask;
+mod bundle;
+mod check;
+mod cluster;
+#[cfg(test)]
+mod documentation;
+mod files;
+mod items;
+mod kinds;
+mod kubectl;
+mod kubernetes;
+mod lab;
+mod managers;
+mod manifest;
+mod mesh;
+mod node;
+mod output;
+mod pages;
+mod policy;
+mod router;
+mod secrets;
+mod setup;
+mod table;
+mod uninstall;
+mod usage;
+mod verbs;
+mod waiting;
+mod workload;
+
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches};
+
+use args::Cli;
+use files::BadInput;
+use kubectl::Kubectl;
+use output::say;
+use tartan_api::rpc::Failure;
+use tartan_rpc::RpcError;
+use usage::Usage;
+
+/// Follows errors of `kubectl tartan` where it has no cluster to ask.
+const NO_CLUSTER: &str = "this was about this machine, as kubectl is missing or has no current context";
+
+/// Runs the program with the arguments and the environment of this process.
+pub fn main() -> ExitCode {
+    let (cli, note) = read();
+    verbs::run(cli).unwrap_or_else(|error| {
+        say(format_args!("error: {error:#}"));
+        if let Some(note) = note {
+            say(format_args!("{note}"));
+        }
+        ExitCode::from(exit_code(&error))
+    })
+}
+
+/// Reads what was typed, and returns what has to follow errors. kubectl finds the program as a plugin: then it asks the agents of a
+/// cluster, unless an agent's socket is named or kubectl knows no cluster.
+fn read() -> (Cli, Option<&'static str>) {
+    let called = std::env::args_os().next().unwrap_or_default();
+    if !called.to_string_lossy().ends_with("kubectl-tartan") {
+        let mut matches = Cli::command().bin_name("tartan").get_matches();
+        return (Cli::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.exit()), None);
+    }
+    let mut matches = Kubectl::add_flags(Cli::command().bin_name("kubectl tartan")).get_matches();
+    let cluster = Kubectl::from_matches(&mut matches);
+    let mut cli = Cli::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.exit());
+    if cli.shared.names_socket() {
+        return (cli, None);
+    }
+    // A node that is named is one of a cluster.
+    if cli.shared.node.is_none() && !cluster.is_known() {
+        return (cli, Some(NO_CLUSTER));
+    }
+    cli.shared.cluster = Some(cluster);
+    (cli, None)
+}
+
+/// 1: the answer is no. 2: the input is wrong. 3: the agent or the store cannot be reached.
+fn exit_code(error: &anyhow::Error) -> u8 {
+    if let Some(failure) = error.downcast_ref::<Failure>() {
+        return failure.code.exit_code();
+    }
+    match error.downcast_ref::<RpcError>() {
+        Some(RpcError::LongRequest { .. }) => 2,
+        Some(_) => 3,
+        None if error.is::<Usage>() || error.is::<BadInput>() => 2,
+        None => 1,
+    }
+}

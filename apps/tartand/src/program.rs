@@ -1,0 +1,252 @@
+//! The start of `tartand`: reads the configuration, builds the agent and runs it.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::Context;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use tartan_kernel::{Kernel, Marks, Pins, use_one_arena};
+use tartan_rpc::DelQueue;
+use tracing::{error, info, warn};
+use tracing_subscriber::EnvFilter;
+
+use crate::agent::{Agent, End, Parts};
+use crate::api::{HttpApi, SocketApi, show_health};
+use crate::authorizer::AuthorizerThread;
+use crate::cluster::{self, IdentityTaken};
+use crate::config::{Config, Guards, StoreUrl, complain, print_man_page};
+use crate::conflist;
+use crate::containers::Containers;
+use crate::event::Inbox;
+use crate::kernel::UplinkConfig;
+use crate::machine::Machine;
+use crate::metrics::Metrics;
+use crate::names::Names;
+use crate::node::{Identity, Lock};
+use crate::service::{self, LogWriter};
+use crate::state::Journal;
+use crate::tunnel::{TunnelConfig, TunnelThread};
+
+/// The log target of messages about the program as a whole.
+const LOG: &str = "tartand";
+/// The exit code where the configuration or the place is wrong, and where the store cannot be reached.
+const WRONG: u8 = 2;
+const UNREACHABLE: u8 = 3;
+
+/// Runs the agent with the arguments and the environment of this process.
+pub fn main() -> ExitCode {
+    use_one_arena();
+    // For packages: no flag, as nobody else needs it.
+    if std::env::args().nth(1).is_some_and(|word| word == "--man-page") {
+        return print_man_page();
+    }
+    let config = match Config::load() {
+        Ok(config) => config,
+        Err(refused) => return refused.exit(),
+    };
+    let filter = EnvFilter::try_new(&config.log).unwrap_or_else(|_| EnvFilter::new("info"));
+    // A line that cannot be written is lost: the default writes about that to standard error, and panics if it is the one.
+    let to_journal = service::logs_to_journal();
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter { to_journal });
+    let log = log.with_ansi(false).log_internal_errors(false);
+    if to_journal {
+        log.without_time().init()
+    } else {
+        log.init()
+    }
+    match run(&config) {
+        Ok(End::Stop) => ExitCode::SUCCESS,
+        Ok(End::Restart) => {
+            let error = restart();
+            error!(target: LOG, "cannot start again: {error}");
+            ExitCode::from(WRONG)
+        }
+        Err(error) => {
+            error!(target: LOG, "{error:#}");
+            complain(&format_args!("{error:#}"));
+            let is_unreachable = error.chain().any(|cause| cause.is::<tartan_store::StoreError>());
+            ExitCode::from(if is_unreachable { UNREACHABLE } else { WRONG })
+        }
+    }
+}
+
+/// Replaces this process by a new one, which reads the configuration again. Returns only if that fails.
+fn restart() -> std::io::Error {
+    let program = match std::env::current_exe() {
+        // An upgrade has replaced the program.
+        Ok(program) => program.to_string_lossy().trim_end_matches(" (deleted)").to_owned(),
+        Err(error) => return error,
+    };
+    Command::new(program).args(std::env::args_os().skip(1)).exec()
+}
+
+fn run(config: &Config) -> anyhow::Result<End> {
+    if let Some(point) = tartan_fault::Point::chosen() {
+        warn!(target: LOG, "{}: this agent kills itself at {}", tartan_fault::VARIABLE, point.name());
+    }
+    // The event loop reads signals from a descriptor: blocked before any thread is made, so that none gets them.
+    let signals = block_signals()?;
+    allow_descriptors();
+    let _lock = Lock::take(&config.state_dir)?;
+    let machine = Machine::find(config.machine.clone());
+    let mut identity = Identity::load_or_make(&config.state_dir, config.node_name.clone(), &machine)?;
+    let metrics = Arc::new(Metrics::new());
+    let (inbox, events) = Inbox::new()?;
+    // First of all: without it no packets pass by the sleeve. A node that may be a copy of another one asks the cluster first.
+    let start = |identity: &Identity| start_tunnel(config, identity, &inbox);
+    let mut tunnel = identity.is_original.then(|| start(&identity)).transpose()?;
+    let join = |identity: &Identity| cluster::start(identity, config, &metrics, inbox.cluster_events());
+    let cluster = match join(&identity) {
+        Err(error) if error.is::<IdentityTaken>() => {
+            warn!(target: LOG, "{error:#}");
+            tunnel = None;
+            identity = Identity::replace(&config.state_dir, config.node_name.clone(), &machine)?;
+            join(&identity)?
+        }
+        joined => joined?,
+    };
+    // Only a copy of this node would need it.
+    if cluster.is_registered()
+        && let Err(error) = identity.confirm(&config.state_dir, &machine)
+    {
+        warn!(target: LOG, "{error:#}");
+    }
+    // It ends last: the next agent is about to start.
+    let tunnel = Arc::new(tunnel.map_or_else(|| start(&identity), Ok)?);
+    tunnel.join(cluster.clone());
+    let journal = Journal::open_in_boot(&config.state_dir, machine.boot)?;
+    let kernel = open_kernel(config)?;
+    let server = tartan_rpc::Server::bind(&config.socket())?;
+    if let Err(error) = take_left_dels(&config.socket(), &journal) {
+        warn!(target: LOG, "pods that were deleted while no agent ran stay until the next start: {error:#}");
+    }
+    let parts = Parts {
+        identity: identity.clone(),
+        uplink: UplinkConfig {
+            interface: config.interface.clone(),
+            address: config.address,
+            public_addresses: config.public_addresses.clone(),
+        },
+        labels: config.labels.clone(),
+        probes: config.probes,
+        journal,
+        kernel,
+        cluster: cluster.clone(),
+        events,
+        routes: inbox.route_events(),
+        tunnel: tunnel.clone(),
+        authorizer: Arc::new(AuthorizerThread::new(inbox.proxy_questions(), metrics.clone())),
+        metrics: metrics.clone(),
+        serves_names: config.containers.names,
+    };
+    let mut agent = Agent::build(parts, Instant::now())?;
+    let http = HttpApi::new(inbox.clone(), cluster.clone(), metrics.clone());
+    show_health(inbox.clone(), cluster.clone())?;
+    // Before this agent is ready: dockerd starts next, and gives containers up whose driver does not listen.
+    let containers = start_containers(config, &inbox, &metrics)?;
+    let internal = containers.as_ref().map(|containers| containers.internal_subnets()).unwrap_or_default();
+    let _names = config.containers.names.then(|| Names::start(inbox.clone(), internal)).transpose()?;
+    let api = SocketApi::new(inbox, cluster.clone(), metrics).with_containers(containers);
+    let server = server.serve(Arc::new(api))?;
+    if let Some(folder) = &config.cni_config_dir {
+        conflist::write_when_ready(folder.clone(), config.socket())?;
+    }
+    let _monitored = match &config.metrics_listen {
+        Some(listen) => Some(tartan_http::serve(listen, Arc::new(http)).context("cannot serve metrics")?),
+        None => None,
+    };
+    info!(target: LOG, "node {} ({}) serves {}", identity.name, identity.id, config.socket().display());
+    service::notify("READY=1");
+    let outcome = agent.run(&signals, || {
+        let wrong = Config::load().err();
+        if let Some(refused) = &wrong {
+            error!(target: LOG, "not started again, as the configuration is wrong: {refused}");
+        }
+        wrong.is_none()
+    });
+    // systemd kills a service that says that it stops and does not.
+    let is_restart = matches!(outcome, Ok(End::Restart));
+    service::notify(if is_restart { "RELOADING=1" } else { "STOPPING=1" });
+    // Whoever asks from now on learns that the agent is stopping. The kernel goes on forwarding.
+    drop(agent);
+    server.shutdown();
+    cluster.stop();
+    outcome
+}
+
+fn start_tunnel(config: &Config, identity: &Identity, inbox: &Inbox) -> anyhow::Result<TunnelThread> {
+    let tunnel = TunnelConfig {
+        node: identity.id,
+        port: config.sleeve_port,
+        cipher: config.cipher,
+        password_file: config.password_file.clone(),
+        state_dir: config.state_dir.clone(),
+    };
+    TunnelThread::start(tunnel, inbox.tunnel_events())
+}
+
+/// In Kubernetes the kubelet starts all containers, and asks by CNI.
+fn start_containers(
+    config: &Config,
+    inbox: &Inbox,
+    metrics: &Arc<Metrics>,
+) -> anyhow::Result<Option<Arc<Containers>>> {
+    if matches!(config.store, StoreUrl::Kubernetes(_)) {
+        return Ok(None);
+    }
+    let containers = Containers::start(&config.containers, &config.run_dir, inbox.clone(), metrics.clone())?;
+    Ok(Some(Arc::new(containers)))
+}
+
+/// Records the DELs that the plugin has left for this agent. The socket must be bound, so that the plugin leaves no more.
+fn take_left_dels(socket: &Path, journal: &Journal) -> anyhow::Result<()> {
+    let left = DelQueue::beside(socket).list();
+    journal.begin_dels(left.iter().map(|(_, del)| &del.key))?;
+    // One that stays is done again by the next agent.
+    left.iter().for_each(|(file, _)| drop(std::fs::remove_file(file)));
+    Ok(())
+}
+
+/// Takes all descriptors that the system allows: a process may have 1024 unless it asks for more (getrlimit(2)), and each thread
+/// of each pod's Envoy has a connection.
+fn allow_descriptors() {
+    let limit = Resource::RLIMIT_NOFILE;
+    if let Err(error) = getrlimit(limit).and_then(|(_, most)| setrlimit(limit, most, most)) {
+        warn!(target: LOG, "cannot have more descriptors: {error}");
+    }
+}
+
+/// Blocks the signals that end the agent, and returns the descriptor that reports them.
+fn block_signals() -> anyhow::Result<SignalFd> {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
+    signals.thread_block().context("cannot block signals")?;
+    SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+        .context("cannot read signals")
+}
+
+fn open_kernel(config: &Config) -> anyhow::Result<Kernel> {
+    let mut kernel =
+        Kernel::open(Marks::Node).context("cannot talk to the kernel; tartand needs to be root")?;
+    kernel.use_sysctls_below(config.sysctl_dir.clone());
+    kernel.save_settings_in(config.state_dir.join("sysctls.json"));
+    kernel.record_forwarding_in(config.run_dir.join("forwarding"));
+    let pins = Pins::new(&config.run_dir, config.bpf_dir.clone());
+    if config.guards == Guards::Bpf {
+        match kernel.use_programs(pins.clone()) {
+            Ok(()) => {
+                info!(target: LOG, "BPF programs guard pods");
+                return Ok(kernel);
+            }
+            Err(error) => {
+                info!(target: LOG, "nftables guards pods, as BPF programs cannot: {:#}", anyhow::Error::new(error));
+            }
+        }
+    }
+    kernel.use_rules(pins);
+    Ok(kernel)
+}

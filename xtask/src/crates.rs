@@ -4,15 +4,18 @@
 //! compiles again what it does not find or what has changed.
 
 mod cache;
+mod lints;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use cargo_metadata::{Message, MetadataCommand, PackageId};
 
 use crate::run;
 use cache::Cache;
+use lints::Lints;
 
 /// The dependencies that the builds of one run use.
 pub(crate) struct Crates<'a> {
@@ -23,6 +26,8 @@ pub(crate) struct Crates<'a> {
     members: Vec<PackageId>,
     /// The hashes in the names of the dependencies' files.
     hashes: BTreeSet<String>,
+    /// True if `target/debug` did not exist, so that the first build compiles every crate of the workspace.
+    is_first_build: bool,
 }
 
 impl<'a> Crates<'a> {
@@ -34,12 +39,19 @@ impl<'a> Crates<'a> {
         let metadata = MetadataCommand::new().manifest_path(root.join("Cargo.toml")).no_deps().exec();
         let metadata = metadata.context("cargo metadata failed")?;
         let debug: PathBuf = metadata.target_directory.join("debug").into();
+        let is_first_build = !debug.exists();
         match Cache::of_user().and_then(|cache| cache.restore(&debug)) {
             Ok(Some(amount)) => println!("restored {amount} from the cache"),
             Ok(None) => {}
             Err(error) => println!("warning: cannot restore compiled crates: {error:#}"),
         }
-        Ok(Crates { root, debug, members: metadata.workspace_members, hashes: BTreeSet::new() })
+        Ok(Crates {
+            root,
+            debug,
+            members: metadata.workspace_members,
+            hashes: BTreeSet::new(),
+            is_first_build,
+        })
     }
 
     /// Runs a cargo command that builds, and notes which dependencies it uses.
@@ -51,6 +63,32 @@ impl<'a> Crates<'a> {
         let messages = run::captured(command.args(arguments))?;
         self.hashes.extend(hashes(&messages, &self.members)?);
         Ok(())
+    }
+
+    /// Returns true if nothing of the workspace has been compiled yet.
+    pub(crate) fn is_first_build(&self) -> bool {
+        self.is_first_build
+    }
+
+    /// Runs `cargo build` with clippy in place of the compiler. Returns true if clippy has seen every target.
+    ///
+    /// `cargo clippy` cannot reuse compiled crates, and would check all dependencies a second time. `RUSTC_WRAPPER` is not part of
+    /// cargo's hashes, so later commands reuse this build. For the same reason, a target that is already built is not linted.
+    ///
+    /// # Errors
+    /// Fails if the build fails, or if the compiler or clippy warns about a crate of the workspace.
+    pub(crate) fn build_and_lint(&mut self, arguments: &[&str]) -> Result<bool> {
+        let mut command = run::cargo(self.root, &["build", "--message-format=json"]);
+        let output =
+            command.args(arguments).env("RUSTC_WRAPPER", "clippy-driver").stderr(Stdio::inherit()).output();
+        let output = output.context("cannot start cargo")?;
+        let messages = String::from_utf8_lossy(&output.stdout);
+        let lints = Lints::read(&messages, &self.members)?;
+        eprint!("{}", lints.diagnostics.concat());
+        ensure!(output.status.success(), "`cargo build` failed: {}", output.status);
+        ensure!(lints.diagnostics.is_empty(), "the build has warnings; `--only clippy` shows them again");
+        self.hashes.extend(hashes(&messages, &self.members)?);
+        Ok(lints.is_complete)
     }
 
     /// Keeps the compiled dependencies of all builds so far, unless the cache has them, and prints how many.
@@ -93,7 +131,7 @@ mod tests {
 
     use super::*;
 
-    fn artifact(package: &str, file: &str) -> Value {
+    pub(super) fn artifact(package: &str, file: &str) -> Value {
         json!({
             "reason": "compiler-artifact",
             "package_id": package,

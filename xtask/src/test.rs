@@ -42,8 +42,8 @@ pub(crate) enum Step {
     Format,
     Tidy,
     Deny,
-    Clippy,
     Build,
+    Clippy,
     Unit,
     Scenarios,
     Kubernetes,
@@ -77,6 +77,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<ExitCode> {
         is_whole: options.only.is_empty() && options.test.is_empty(),
         crates: Crates::restore(root)?,
         files: &options.test,
+        is_linted: false,
         tally: Tally::default(),
     };
     Ok(run.steps(&steps))
@@ -124,6 +125,8 @@ struct Run<'a> {
     is_whole: bool,
     crates: Crates<'a>,
     files: &'a [String],
+    /// Whether the build has already run clippy on every target.
+    is_linted: bool,
     tally: Tally,
 }
 
@@ -154,6 +157,10 @@ impl Run<'_> {
         match step {
             Step::Packages => packages(self.root),
             Step::Format => run::shown(&mut run::cargo(self.root, &["fmt", "--all", "--check"])),
+            Step::Clippy if self.is_linted => {
+                println!("clippy has checked every target during the build");
+                Ok(())
+            }
             Step::Clippy => {
                 self.crates.build("clippy", &["--workspace", "--all-targets", "--", "-D", "warnings"])
             }
@@ -173,7 +180,12 @@ impl Run<'_> {
     /// Builds programs and tests by one command, so that both cores have work while a large crate is parsed or a program is
     /// linked. A whole run has then compiled every dependency, and keeps them even if a test fails.
     fn build(&mut self) -> Result<()> {
-        self.crates.build("build", &["--workspace", "--bins", "--tests"])?;
+        let targets = ["--workspace", "--bins", "--tests"];
+        if self.is_whole && self.crates.is_first_build() {
+            self.is_linted = self.crates.build_and_lint(&targets)?;
+        } else {
+            self.crates.build("build", &targets)?;
+        }
         if self.is_whole {
             self.crates.keep();
         }

@@ -13,11 +13,13 @@ impl Lab {
         let nat = format!("tartan-{}_nat", self.name());
         let node = format!("tartan-{}_{node}", self.name());
         // The rules come first: a flow that is tracked while they are being loaded stays untranslated for as long as it lasts.
+        // Peers still send to the node's old address. If the router forwarded such a packet, it would treat the node's own packets as
+        // replies, and give them the old address.
         let script = format!(
             "set -e
              ip netns add {nat}
              ip netns exec {nat} nft 'table ip nat {{
-               chain in {{ type nat hook prerouting priority -100; iifname \"outer\" udp dport {{ 8472, 8473 }} dnat to 10.77.0.2; }}
+               chain in {{ type nat hook prerouting priority -100; ip daddr {public} udp dport {{ 8472, 8473 }} dnat to 10.77.0.2; }}
                chain out {{ type nat hook postrouting priority 100; oifname \"outer\" snat to {public}; }}
              }}'
              ip -n {node} link set eth0 netns {nat} name outer

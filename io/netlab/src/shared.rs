@@ -6,8 +6,10 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount, umount};
@@ -17,6 +19,8 @@ use crate::names::{DIRECTORY, LabName};
 
 /// The parent of both directories. It is locked instead of a lock file, which would be left behind.
 const PARENT: &str = "/run";
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The mark on a mount over a folder that was there.
 const MARK: &str = "tartan-lab";
 /// The mark on a mount over a folder that we made.
@@ -56,9 +60,18 @@ pub(crate) fn leave() -> Result<()> {
 
 /// Serializes changes to the shared directories. Each change inspects them first, and another lab must not act in between.
 fn lock() -> Result<Flock<File>> {
-    let parent = File::open(PARENT).with_context(|| format!("cannot open {PARENT}"))?;
-    let locked = Flock::lock(parent, FlockArg::LockExclusive);
-    locked.map_err(|(_, errno)| errno).with_context(|| format!("cannot lock {PARENT}"))
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        let parent = File::open(PARENT).with_context(|| format!("cannot open {PARENT}"))?;
+        match Flock::lock(parent, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => return Ok(lock),
+            Err((_, Errno::EWOULDBLOCK)) if Instant::now() < deadline => sleep(LOCK_RETRY_INTERVAL),
+            Err((_, Errno::EWOULDBLOCK)) => {
+                bail!("another process holds a lock on {PARENT}; find it with `lslocks`")
+            }
+            Err((_, errno)) => return Err(errno).with_context(|| format!("cannot lock {PARENT}")),
+        }
+    }
 }
 
 /// Mounts a file system at `/run/netns`, unless it is a mount point already or contains anything.

@@ -64,9 +64,9 @@ fn down_succeeds_while_other_labs_go_down() {
     let _lock = lock();
     // A private /run has no labs or namespaces of other tests, so that every `down` is the last one.
     // strace pauses the first one after it has found the mount and before it reads the directory.
-    let script = r#"mount -t tmpfs run /run
+    let script = r#"mount -n -t tmpfs run /run
         mkdir /run/netns /run/tartan-lab
-        mount -t tmpfs tartan-lab-folder /run/netns
+        mount -n -t tmpfs tartan-lab-folder /run/netns
         strace -o /dev/null -P /run/netns -e inject=openat:delay_enter=300ms "$0" lab down --name a >&2 &
         timeout 10 sh -c 'while [ -d /run/tartan-lab ]; do sleep 0.01; done; sleep 0.1'
         "$0" lab down --name b >&2

@@ -39,8 +39,12 @@ fn speed_compared_with_another_build() {
         ("CNI ADD", "ms", add(&builds)),
         ("start with 5,000 peers", "s", start_time),
         ("start with 5,000 peers, CPU time", "s", start_cpu),
-        ("sleeve, time for a gigabyte", "s", stream(&builds, "off")),
-        ("encrypted sleeve, time for a gigabyte", "s", stream(&builds, "required")),
+        ("sleeve, time for a gigabyte", "s", stream(&builds, "--set attachment=routed")),
+        (
+            "encrypted sleeve, time for a gigabyte",
+            "s",
+            stream(&builds, "--preset weave --set encryption=required"),
+        ),
     ];
     let mut slower = Vec::new();
     for (name, unit, [old, new, again]) in rows {
@@ -130,11 +134,8 @@ fn start(builds: &Builds) -> [[f64; 3]; 2] {
     })
 }
 
-fn stream(builds: &Builds, encryption: &str) -> [f64; 3] {
-    let options = format!(
-        "--nodes 2 --pods 1 --set attachment=routed --set paths=[sleeve] --set encryption={encryption}"
-    );
-    let labs = labs(builds, &options);
+fn stream(builds: &Builds, network: &str) -> [f64; 3] {
+    let labs = labs(builds, &format!("--nodes 2 --pods 1 {network} --set paths=[sleeve]"));
     let ways = labs.each_ref().map(|lab| Way {
         from: lab.netns("default_p1"),
         to: lab.netns("default_p2"),

@@ -70,13 +70,14 @@ impl<'a> Crates<'a> {
         self.is_first_build
     }
 
-    /// Runs `cargo build` with clippy in place of the compiler. Returns true if clippy has seen every target.
+    /// Runs `cargo build` with clippy in place of the compiler. Returns true if clippy has checked every target and found nothing.
     ///
     /// `cargo clippy` cannot reuse compiled crates, and would check all dependencies a second time. `RUSTC_WRAPPER` is not part of
     /// cargo's hashes, so later commands reuse this build. For the same reason, a target that is already built is not linted.
+    /// Unlike rustc, clippy adds no debug checks to dereferences of raw pointers, and does not optimize MIR.
     ///
     /// # Errors
-    /// Fails if the build fails, or if the compiler or clippy warns about a crate of the workspace.
+    /// Fails if the build fails.
     pub(crate) fn build_and_lint(&mut self, arguments: &[&str]) -> Result<bool> {
         let mut command = run::cargo(self.root, &["build", "--message-format=json"]);
         let output =
@@ -86,9 +87,8 @@ impl<'a> Crates<'a> {
         let lints = Lints::read(&messages, &self.members)?;
         eprint!("{}", lints.diagnostics.concat());
         ensure!(output.status.success(), "`cargo build` failed: {}", output.status);
-        ensure!(lints.diagnostics.is_empty(), "the build has warnings; `--only clippy` shows them again");
         self.hashes.extend(hashes(&messages, &self.members)?);
-        Ok(lints.is_complete)
+        Ok(lints.is_complete && lints.diagnostics.is_empty())
     }
 
     /// Keeps the compiled dependencies of all builds so far, unless the cache has them, and prints how many.

@@ -58,7 +58,7 @@ pub(crate) struct Options {
     to: Option<PathBuf>,
 }
 
-/// What can be built. Both use the same compiled libraries, and only link them differently.
+/// The two products. Both use the same compiled libraries, and only link them differently.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Product {
     /// The Debian package.
@@ -101,7 +101,7 @@ pub(crate) fn build_static(root: &Path) -> Result<PathBuf> {
     let (built, programs) = (root.join("target/release"), root.join("target/static"));
     for (program, _) in PROGRAMS {
         let name = format!("static-{program}");
-        let link = ["rustc", "--release", "--package=tartan-static", "--features=programs", "--bin", &name];
+        let link = ["rustc", "--release", "--package=tartan-static", "--bin", &name];
         run::shown(run::cargo(root, &link).args(["--", "-C", "target-feature=+crt-static"]).args(zstd))?;
         copy(&built.join(name), &programs.join(program), 0o755)?;
     }

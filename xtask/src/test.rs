@@ -125,7 +125,7 @@ struct Run<'a> {
     is_whole: bool,
     crates: Crates<'a>,
     files: &'a [String],
-    /// Whether the build has already run clippy on every target.
+    /// Whether the build has already run clippy on every target, without a warning.
     is_linted: bool,
     tally: Tally,
 }

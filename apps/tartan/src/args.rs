@@ -174,12 +174,7 @@ Examples:
   tartan get netpol -n shop             # the NetworkPolicies of namespace shop
   tartan get netpol shop/web            # one NetworkPolicy; the namespace is default unless given")]
     Get {
-        /// The kind: clusternetwork, networkpolicy (netpol), namespace (ns), pod (po), serviceaccount (sa), service (svc),
-        /// clusternetworkpolicy (cnp), bgpconfiguration, bgppeer, bgpfilter, node (no), ippool, ipreservation, ipamconfiguration,
-        /// networkpolicy.projectcalico.org, globalnetworkpolicy (gnp), stagednetworkpolicy (snp), stagedglobalnetworkpolicy (sgnp),
-        /// stagedkubernetesnetworkpolicy (sknp), tier, networkset, globalnetworkset, hostendpoint (hep), profile,
-        /// felixconfiguration, kubecontrollersconfiguration, authorizationpolicy
-        #[arg(value_parser = kind)]
+        #[arg(help = kinds_help(), value_parser = kind)]
         kind: ObjectKind,
         /// Only the object of this name
         #[arg(value_name = "[NAMESPACE/]NAME")]
@@ -195,12 +190,7 @@ Examples:
   tartan delete netpol shop/web
   tartan delete -f policies/            # the objects in these files")]
     Delete {
-        /// The kind: clusternetwork, networkpolicy (netpol), namespace (ns), pod (po), serviceaccount (sa), service (svc),
-        /// clusternetworkpolicy (cnp), bgpconfiguration, bgppeer, bgpfilter, node (no), ippool, ipreservation, ipamconfiguration,
-        /// networkpolicy.projectcalico.org, globalnetworkpolicy (gnp), stagednetworkpolicy (snp), stagedglobalnetworkpolicy (sgnp),
-        /// stagedkubernetesnetworkpolicy (sknp), tier, networkset, globalnetworkset, hostendpoint (hep), profile,
-        /// felixconfiguration, kubecontrollersconfiguration, authorizationpolicy
-        #[arg(value_parser = kind, required_unless_present = "files")]
+        #[arg(help = kinds_help(), value_parser = kind, required_unless_present = "files")]
         kind: Option<ObjectKind>,
         /// The object's name; the namespace is default unless given
         #[arg(value_name = "[NAMESPACE/]NAME", required_unless_present = "files")]
@@ -527,6 +517,21 @@ fn prefix_or_address(text: &str) -> Result<Cidr, String> {
         }
         other => other.to_string(),
     })
+}
+
+/// Returns the help text that lists all kinds with their abbreviations: Tartan's and Kubernetes' kinds first, then the others.
+fn kinds_help() -> String {
+    const MAX_ABBREVIATION: usize = 6;
+    let mut kinds = ObjectKind::ALL;
+    kinds.sort_by_key(|kind| {
+        let in_group = |prefix: &str| kind.api_version().starts_with(prefix);
+        (in_group("projectcalico.org") || in_group("security.istio.io"), in_group("policy."))
+    });
+    let listed = kinds.map(|kind| match kind.words() {
+        [word, _, short, ..] if short.len() <= MAX_ABBREVIATION => format!("{word} ({short})"),
+        words => words.first().copied().unwrap_or_default().to_owned(),
+    });
+    format!("The kind: {}", listed.join(", "))
 }
 
 fn kind(word: &str) -> Result<ObjectKind, String> {

@@ -63,7 +63,7 @@ pub struct Identity {
     pub stage: Stage,
     /// Sorted port classes. No pair of server port and client port is in more than one class.
     pub classes: Vec<PortClass>,
-    /// The peer set for connections that match no port class.
+    /// Gives the verdict, by peer address, for connections whose protocol and port are in none of `classes`.
     pub otherwise: PeerSetId,
     /// Names of the first few policies, for display to the user.
     pub description: String,

@@ -131,6 +131,7 @@ impl Maps {
     }
 
     /// Returns the counters, and deletes those whose last packet is a day old.
+    #[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
     pub(crate) fn denied(&self) -> Result<Vec<Denied>, BpfError> {
         let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default();
         let mut all = Vec::new();

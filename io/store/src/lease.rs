@@ -24,6 +24,7 @@ pub type Clock = fn() -> io::Result<Duration>;
 ///
 /// # Errors
 /// What clock_gettime(2) says.
+#[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
 pub fn boot_clock() -> io::Result<Duration> {
     Ok(clock_gettime(ClockId::CLOCK_BOOTTIME)?.into())
 }

@@ -55,6 +55,7 @@ pub(crate) struct Worker {
 }
 
 /// The time since the machine started.
+#[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
 pub(crate) fn now() -> Moment {
     clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Moment::ZERO, Duration::from)
 }

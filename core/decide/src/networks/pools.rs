@@ -53,7 +53,7 @@ impl<'a> UsedPools<'a> {
 
     /// Replaces a network's pools with these IPPools, as they apply to a node with these labels.
     pub(super) fn apply_to(&self, network: Network, labels: &BTreeMap<String, String>) -> Network {
-        // An IPPool can only specify kernel paths, so the sleeve and relay paths are taken from the network.
+        // An IPPool only chooses between direct routes and VXLAN. The paths through the agent's userspace tunnel come from the network.
         let by_agents = network.paths.iter().copied().filter(|path| path.is_by_agents());
         let options = |UsedPool { pool, spec, .. }: &UsedPool<'_>| {
             let paths = spec.paths();

@@ -18,7 +18,7 @@ pub struct SleeveSetup {
     pub addresses: Vec<IpAddr>,
     /// The MTU of the uplink.
     pub mtu: Mtu,
-    /// The other nodes that run the sleeve.
+    /// The other nodes that run this userspace tunnel.
     pub peers: BTreeMap<NodeId, SleevePeer>,
     /// True if the sleeve also carries the Ethernet frames of a cluster-wide segment.
     #[serde(default)]

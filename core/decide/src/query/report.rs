@@ -194,7 +194,7 @@ pub fn report_uplink(world: &World) -> Option<UplinkStatus> {
     })
 }
 
-/// Returns the desired rows of all scopes, and all warnings.
+/// Returns every kernel object (link, route, firewall entry and so on) that this node should have, and all warnings.
 pub fn desired_state(world: &World) -> (Rows, Vec<String>) {
     let mut rows = Rows::default();
     let mut warnings = Vec::new();

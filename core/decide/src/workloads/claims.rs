@@ -111,7 +111,7 @@ impl Claims {
         by_mac.chain(by_address).map(|(node, _)| node).collect()
     }
 
-    /// Replaces the claim of one interface on a node.
+    /// Replaces the MAC and IP addresses that one pod interface on a node claims for itself.
     pub(super) fn replace(
         &mut self,
         node: NodeId,

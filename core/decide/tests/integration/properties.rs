@@ -410,6 +410,7 @@ fn update_key(update: &Update) -> String {
         Update::Pod(name, _) => format!("pod {name}"),
         Update::ServiceAccount(name, _) => format!("account {name}"),
         Update::PolicyObject(kind, name, _) => format!("{kind:?} {name}"),
+        Update::Object(key, _) => key.to_string(),
         Update::Endpoint(node, key, _) => format!("endpoint {node} {key}"),
         Update::Block(network, block, _) => format!("block {network} {block}"),
         _ => String::new(),

@@ -85,7 +85,7 @@ pub(super) fn of_policies(kind: PolicyObjectKind) -> Vec<(Group, Resource)> {
 }
 
 /// Objects that people write, as far as the agent of this Node needs them: of Pods only its own. None for Calico's Nodes, whose
-/// contents are annotations here, and for those of [`of_policies`]. A kind that is not named here is one of Calico's.
+/// contents are annotations here, and for those of [`of_policies`]. Any kind without an arm here must be in Calico's API group.
 pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
     let [new, old] = CALICO;
     match kind {

@@ -126,9 +126,9 @@ const ROWS: &[Row] = &[
         .needs(kernels::run),
     row("runtimes::reboot", "a machine with Docker is rebooted").needs(kernels::run),
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
-    row("archive", "the static archive runs a lab without the checkout; builds up to 30 minutes")
+    row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")
         .of(SOAK, "installed::archive"),
-    row("install", "`cargo install --git` does the same, with what is committed; builds up to 30 minutes")
+    row("install", "`cargo install --git` does the same, with what is committed; builds for about 12 minutes")
         .of(SOAK, "installed::install"),
     row("stories", "100 seeded sequences of faults: a full matrix 5 s after the last healing").optimized(),
     row("kills", "1,000 agents killed under probes: no packet is lost").optimized(),

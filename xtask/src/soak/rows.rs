@@ -128,8 +128,11 @@ const ROWS: &[Row] = &[
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
     row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")
         .of(SOAK, "installed::archive"),
-    row("install", "`cargo install --git` does the same, with what is committed; builds for about 12 minutes")
-        .of(SOAK, "installed::install"),
+    row(
+        "install",
+        "`cargo install --git` does the same, with what is committed; builds for about 12 minutes",
+    )
+    .of(SOAK, "installed::install"),
     row("stories", "100 seeded sequences of faults: a full matrix 5 s after the last healing").optimized(),
     row("kills", "1,000 agents killed under probes: no packet is lost").optimized(),
     row("changes", "a minute of 1,000 changes of policies a second: other traffic goes on").optimized(),

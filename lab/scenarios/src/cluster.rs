@@ -142,6 +142,13 @@ impl Lab {
         self.verb(node, &[args, &["-o", "json"]].concat()).ok().json()
     }
 
+    /// Returns the status of a node, healthy or not. Use this while waiting for a change: [`Lab::ask`] also
+    /// requires that the node is healthy at every moment of the wait.
+    #[track_caller]
+    pub fn status(&self, node: &str) -> Value {
+        self.verb(node, &["status", "-o", "json"]).json()
+    }
+
     /// Runs a command on a node, which must succeed, and gives its output.
     #[track_caller]
     pub fn on_node(&self, node: &str, command: &[&str]) -> String {

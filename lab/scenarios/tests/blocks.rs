@@ -133,7 +133,7 @@ fn a_block_that_is_reserved_later_changes_hands_when_its_pods_are_gone() {
         "{{pools: [{{cidr: 10.244.0.0/16, blockSize: 24, reservations: [{{node: n2, block: {first}}}, {{node: n1, block: {second}}}]}}]}}"
     );
     lab.apply("default", &spec).ok();
-    let told = lab.verb("n2", &["status", "-o", "json"]).json();
+    let told = lab.status("n2");
     assert!(told["reasons"].to_string().contains("is reserved for this node and held by n1"), "{told}");
     lab.assert_full(2, &[]);
     for (pod, node) in [("p1", "n1"), ("p2", "n2")] {

@@ -94,7 +94,7 @@ fn a_node_that_stands_in_a_pool_harms_nobody_else() {
         );
         store.put(&format!("node/{id}"), node.as_bytes(), Expect::Any, Durability::Crash).expect("to write");
     }
-    let seen = |lab: &Lab| lab.ask("n1", &["status"])["peers"]["total"] == 3;
+    let seen = |lab: &Lab| lab.status("n1")["peers"]["total"] == 3;
     eventually("the nodes are seen", || seen(&lab));
     lab.assert_full(2, &[]);
     let status = lab.ask("n1", &["status"]);

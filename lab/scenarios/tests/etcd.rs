@@ -25,11 +25,6 @@ fn probes(lab: &Lab, pods: &[&str]) -> Probes {
     Probes::between_all(lab, pods, Duration::from_millis(10))
 }
 
-/// The status of an agent that need not be healthy.
-fn status(lab: &Lab, node: &str) -> serde_json::Value {
-    lab.verb(node, &["status", "-o", "json"]).json()
-}
-
 /// The process of a member of the lab's etcd.
 fn member(lab: &Lab, number: usize) -> Pid {
     let text = fs::read_to_string(lab.file("store", &format!("etcd-{number}.pid"))).expect("a pid file");
@@ -50,8 +45,8 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
     lab.lab(&["pod", "rm", "spare"]).ok();
     lab.lab(&["pod", "add", "late", "--node", "n2"]).ok();
     let words = "etcd at 172.30.255.254:2379 cannot be reached";
-    wait_until("n2 misses etcd", PATIENCE, || status(&lab, "n2")["reasons"].to_string().contains(words));
-    let status = status(&lab, "n2");
+    wait_until("n2 misses etcd", PATIENCE, || lab.status("n2")["reasons"].to_string().contains(words));
+    let status = lab.status("n2");
     assert_eq!((&status["store"]["connected"], &status["healthy"]), (&false.into(), &false.into()));
     let applied = lab.verb("n1", &["get", "ClusterNetwork"]);
     assert_eq!(applied.code, 3, "{applied:?}");
@@ -95,7 +90,7 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
         lab.etcd_keys("").len() == 10
     });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
-    let status = status(&lab, "n1");
+    let status = lab.status("n1");
     assert!(status["last_error"].to_string().contains("the store was wiped, replaced"), "{status}");
     assert_eq!(["n1", "n2", "n3"].map(|node| lab.ways(node)), before);
     assert_eq!(lab.ask("n1", &["ipam"]), ipam);
@@ -173,7 +168,7 @@ fn who_sees_a_wipe_late_puts_no_deleted_network_back_and_who_died_before_it_can_
 fn an_idle_agent_that_was_away_at_a_wipe_takes_its_own_block_again() {
     let lab = Lab::up("t-etcd-idle", &["--store", "etcd", "--nodes", "2", "--pods", "0"]);
     // A block that it would not choose: it has two then, and gives the later one back.
-    let id = status(&lab, "n2")["id"].as_str().expect("text").to_owned();
+    let id = lab.status("n2")["id"].as_str().expect("text").to_owned();
     let other = if lab.blocks("n1", "n1") == ["10.244.0.0/24"] { 1 } else { 0 };
     let key = format!("/tartan/entry/block/default/10.244.{other}.0-24");
     lab.etcdctl(&["put", &key, &format!("{{\"node\":\"{id}\"}}")]);
@@ -270,9 +265,7 @@ fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
     assert_eq!(with.len(), 8, "nobody has two: {with:?}");
     for node in nodes.iter().filter(|node| !with.contains(node)) {
         wait_until("who has none says so", PATIENCE, || {
-            status(&lab, node)["reasons"]
-                .to_string()
-                .contains("network few: its ipv4 pools have no free block")
+            lab.status(node)["reasons"].to_string().contains("network few: its ipv4 pools have no free block")
         });
     }
     let now: Vec<i32> = nodes.iter().map(|node| lab.agent(node)).collect();
@@ -311,7 +304,7 @@ fn a_revoked_lease_is_taken_again_and_a_compaction_behind_the_watch_is_caught_up
     let revision: serde_json::Value = serde_json::from_str(&told).expect("JSON");
     lab.etcdctl(&["compaction", &revision["header"]["revision"].to_string()]);
     kill(stopped, Signal::SIGCONT).expect("the agent is there");
-    wait_until("the agent has caught up", PATIENCE, || status(&lab, "n2")["networks"][0]["mtu"] == 1300);
+    wait_until("the agent has caught up", PATIENCE, || lab.status("n2")["networks"][0]["mtu"] == 1300);
     lab.etcdctl(&["put", key, network.trim()]);
     lab.wait_until_healthy(&["n1", "n2"]);
     wait_until("all is as before", PATIENCE, || ["n1", "n2"].map(|node| lab.ways(node)) == before);

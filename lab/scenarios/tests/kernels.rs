@@ -49,7 +49,7 @@ fn inside_a_virtual_machine() {
     let lab = Lab::up("vm", &["--preset", "canal", "--nodes", "2", "--pods", "0", "--family", "dual"]);
     step("the lab is up");
     add_pods(&lab, &["web@n1", "friend@n1", "foe@n2"]);
-    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.ask("n1", &["status"]));
+    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.status("n1"));
     let guards = lab.ask("n1", &["status"])["guards"].clone();
     assert_eq!(guards, if has_programs() { "programs" } else { "rules" });
     step("the matrix is full");

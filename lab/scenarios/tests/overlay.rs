@@ -21,7 +21,7 @@ fn assert_at_rest(lab: &Lab, nodes: usize) {
         let node = format!("n{n}");
         // Peers are probed once a second.
         holds_within(SOON, || {
-            let status = lab.verb(&node, &["status", "-o", "json"]).json();
+            let status = lab.status(&node);
             status["healthy"] == true && status["peers"]["up"] == nodes - 1
         });
         let status = lab.ask(&node, &["status"]);

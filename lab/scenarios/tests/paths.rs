@@ -66,7 +66,7 @@ fn assert_at_rest(lab: &Lab, nodes: usize) {
         let node = format!("n{n}");
         // Peers are probed once a second.
         holds_within(SOON, || {
-            let status = lab.verb(&node, &["status", "-o", "json"]).json();
+            let status = lab.status(&node);
             status["healthy"] == true && status["peers"]["up"] == nodes - 1
         });
         let status = lab.ask(&node, &["status"]);
@@ -513,7 +513,7 @@ fn the_uplink_is_chosen_by_every_way_to_name_it() {
         lab.on_node("n1", &command.split(' ').collect::<Vec<_>>());
     }
     let uplink = |lab: &Lab| {
-        let status = lab.verb("n1", &["status", "-o", "json"]).json();
+        let status = lab.status("n1");
         status["uplink"]["interface"].as_str().unwrap_or_default().to_owned()
     };
     for (way, expected) in [

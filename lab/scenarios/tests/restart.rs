@@ -85,7 +85,7 @@ fn a_stopped_agent_leaves_the_traffic_and_gives_back_its_name() {
     // given back.
     let all = serde_json::json!({"up": 1, "total": 1});
     // Until then n2 may be alone, which its exit code says.
-    let peers = || lab.verb("n2", &["status", "-o", "json"]).json()["peers"].clone();
+    let peers = || lab.status("n2")["peers"].clone();
     wait_until("n1 answers probes", PATIENCE, || peers() == all);
     lab.lab(&["fault", "clear"]).ok();
     assert_eq!(lab.ask("n2", &["status"])["peers"]["up"], 1);

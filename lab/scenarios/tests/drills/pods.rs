@@ -62,8 +62,7 @@ fn a_lost_interface_is_made_anew_whenever_and_however_it_was_lost() {
         // A link without our mark is nobody we know, and the pod behind it neither.
         lab.on_node("n1", &["ip", "link", "set", &end, "alias", "mine now"]);
         let index = || lab.on_node("n1", &["cat", &format!("/sys/class/net/{end}/ifindex")]);
-        let (index_before, status) =
-            (index(), || lab.verb("n1", &["status", "-o", "json"]).json().to_string());
+        let (index_before, status) = (index(), || lab.status("n1").to_string());
         wait_for(|| status().contains("is not tartan's"));
         assert_eq!(index(), index_before);
         lab.assert_full(2, &[]);
@@ -84,7 +83,7 @@ fn an_interface_is_not_resized_before_its_inside() {
     let (index, mtu) = (read("ifindex"), read("mtu"));
     lab.in_pod("p1", &["sh", "-c", "ip link set eth0 down && ip link set eth0 name eth9"]);
     lab.on_node("n1", &["ip", "link", "set", "eth0", "mtu", "1400"]);
-    let status = || lab.verb("n1", &["status", "-o", "json"]).json();
+    let status = || lab.status("n1");
     wait_for(|| status()["healthy"] == false);
     let reasons = status()["reasons"].to_string();
     assert!(reasons.contains("default/p1: inside its network namespace"), "{reasons}");

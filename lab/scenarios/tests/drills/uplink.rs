@@ -24,7 +24,7 @@ fn known(lab: &Lab) -> (Value, Value, String) {
 
 /// A node that is not healthy says so by its exit code, too.
 fn status(lab: &Lab) -> Value {
-    lab.verb("n1", &["status", "-o", "json"]).json()
+    lab.status("n1")
 }
 
 #[track_caller]

@@ -107,7 +107,7 @@ impl ServiceMesh {
     pub(crate) fn wait_for_condition(&self, node: &str, code: &str) {
         wait_until(&format!("{node} reports {code}"), PATIENCE, || {
             // The node may be unhealthy for it.
-            let status = self.lab.verb(node, &["status", "-o", "json"]).json();
+            let status = self.lab.status(node);
             let conditions = status["conditions"].as_array().expect("a list");
             conditions.iter().any(|condition| condition["code"] == code)
         });

@@ -19,7 +19,7 @@ fn apply(lab: &Lab, kind: &str, name: &str, spec: &str) -> String {
 
 /// The message of a node's condition with this code; empty if it has none.
 fn condition(lab: &Lab, node: &str, code: &str) -> String {
-    let status = lab.verb(node, &["status", "-o", "json"]).json();
+    let status = lab.status(node);
     let conditions = status["conditions"].as_array().expect("a list");
     let found = conditions.iter().find(|condition| condition["code"] == code);
     found.and_then(|condition| condition["message"].as_str()).unwrap_or_default().into()

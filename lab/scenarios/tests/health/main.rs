@@ -141,7 +141,7 @@ fn what_is_wrong_with_a_way_is_told_in_words_and_taken_back() {
         assert_eq!((&status["healthy"], &status["peers"]["up"]), (&true.into(), &1.into()), "{status}");
         // Of one family it is known a moment earlier; until then each is told by itself.
         wait_until("both families are told in one", TOLD, || {
-            lab.ask("n1", &["status"])["warnings"].to_string().contains("peer n2: no answer")
+            lab.status("n1")["warnings"].to_string().contains("peer n2: no answer")
         });
         // Nothing was removed.
         assert_eq!(lab.ask("n1", &["plan"])["steps"], serde_json::json!([]));
@@ -348,7 +348,7 @@ fn thousands_of_peers_cost_what_a_few_do() {
 fn one_device_is_one_condition(lab: &Lab, peers: usize) {
     lab.on_node("n1", &["sh", "-c", "ip link del tartan.1; ip link add tartan.1 type bridge"]);
     let conditions = || {
-        let status = lab.verb("n1", &["status", "-o", "json"]).json();
+        let status = lab.status("n1");
         let conditions = status["conditions"].as_array().expect("a list").clone();
         conditions.into_iter().filter(|condition| condition["code"] == "KernelOutOfSync").collect::<Vec<_>>()
     };

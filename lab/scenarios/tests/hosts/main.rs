@@ -32,7 +32,7 @@ fn sh(lab: &Lab, node: &str, command: &str) -> String {
 
 /// A node's uplink and its addresses, as in `eth0 172.30.0.1/16`.
 fn uplink(lab: &Lab, node: &str) -> String {
-    let uplink = lab.ask(node, &["status"])["uplink"].clone();
+    let uplink = lab.status(node)["uplink"].clone();
     let addresses = uplink["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let words = uplink["interface"].as_str().into_iter().chain(addresses);
     words.collect::<Vec<_>>().join(" ")
@@ -41,7 +41,7 @@ fn uplink(lab: &Lab, node: &str) -> String {
 /// The messages of a node's conditions with this code.
 fn told(lab: &Lab, node: &str, code: &str) -> String {
     // A node may be unhealthy for it.
-    let conditions = lab.verb(node, &["status", "-o", "json"]).json()["conditions"].clone();
+    let conditions = lab.status(node)["conditions"].clone();
     let conditions =
         conditions.as_array().expect("a list").iter().filter(|condition| condition["code"] == code);
     conditions.map(|condition| condition["message"].as_str().expect("text").to_owned() + "\n").collect()

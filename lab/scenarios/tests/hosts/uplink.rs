@@ -109,7 +109,7 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
     let text = std::fs::read_to_string(&file).expect("a configuration");
     std::fs::write(&file, text + "interface = \"lo\"\n").expect("to write");
     lab.start_agent("n2");
-    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.ask("n1", &["status"]));
+    assert!(lab.full_within(PATIENCE).is_some(), "{}", lab.status("n1"));
     assert_eq!(
         (uplink(&lab, "n1"), uplink(&lab, "n2")),
         ("lo 10.99.0.1/32".into(), "lo 10.99.0.2/32".into())

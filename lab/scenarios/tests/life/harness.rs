@@ -25,7 +25,7 @@ pub(crate) fn refused(lab: &Lab, node: &str) -> Run {
 
 /// Why a node says that it is not healthy.
 pub(crate) fn reasons(lab: &Lab, node: &str) -> Vec<String> {
-    let status = lab.verb(node, &["status", "-o", "json"]).json();
+    let status = lab.status(node);
     let reasons: Vec<String> = serde_json::from_value(status["reasons"].clone()).expect("a list");
     assert_eq!(status["healthy"], reasons.is_empty());
     reasons

@@ -19,7 +19,7 @@ fn lab(name: &str, pods: &str) -> Lab {
 
 /// The id of the first node, whose agent answers before it is healthy.
 fn id(lab: &Lab) -> Value {
-    lab.verb("n1", &["status", "-o", "json"]).json()["id"].clone()
+    lab.status("n1")["id"].clone()
 }
 
 /// The namespaces of these pods that have this address, on an interface that leads anywhere.
@@ -51,7 +51,7 @@ fn a_state_folder_that_is_lost_while_the_agent_runs_costs_no_traffic_and_gives_n
     // The next agent is a new node under the old name. It knows no pod, so it cuts off those that are there, before
     // it gives their addresses to others.
     let old = lab.addresses("default/p1");
-    let status = lab.verb("n1", &["status", "-o", "json"]).json();
+    let status = lab.status("n1");
     let blocks = status["networks"][0]["blocks"].clone();
     lab.end_agent("n1", Signal::SIGTERM);
     lab.start_agent("n1");

@@ -133,7 +133,7 @@ fn come_back(lab: &Lab, absence: &[&str]) {
 
 /// What a node says about an address that two pods have; empty if there is none.
 fn conflict(lab: &Lab, node: &str) -> String {
-    let status = lab.verb(node, &["status", "-o", "json"]).json();
+    let status = lab.status(node);
     let conditions = status["conditions"].as_array().unwrap();
     let found = conditions.iter().find(|condition| condition["code"] == "AddressInUseTwice");
     found.and_then(|condition| condition["message"].as_str()).unwrap_or_default().into()

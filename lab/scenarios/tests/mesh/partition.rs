@@ -76,7 +76,7 @@ fn part(lab: &Lab) {
     assert_eq!((addresses.len(), different.len()), (pods, pods), "{status}");
     assert!(lab.full_within(PATIENCE).is_some(), "every pod reaches every one");
     let is_told = |node: &&str| {
-        let status = lab.verb(node, &["status", "-o", "json"]).json();
+        let status = lab.status(node);
         let conditions = status["conditions"].as_array().unwrap();
         conditions.iter().any(|condition| condition["code"] == "ObjectOverwritten")
     };

@@ -55,7 +55,7 @@ fn apply(lab: &Lab, text: &str) -> Run {
 }
 
 fn count(lab: &Lab, node: &str, key: &str) -> u64 {
-    lab.verb(node, &["status", "-o", "json"]).json()[key].as_u64().unwrap()
+    lab.status(node)[key].as_u64().unwrap()
 }
 
 /// What the nodes have published of their pods, by key: the revision and the value.

@@ -117,7 +117,7 @@ fn a_new_weave_network_sends_nothing_in_the_clear() {
     assert_unreadable(wire);
 
     apply(&lab, "n1", &network_with(&lab, "encryption", "preferred".into()).unwrap()).ok();
-    let warnings = || lab.ask("n1", &["status"])["warnings"].to_string();
+    let warnings = || lab.status("n1")["warnings"].to_string();
     wait_until("the peer is named", TIMEOUT, || warnings().contains("peer n2: traffic is not encrypted"));
     on_lab(&lab, "fault clear");
     wait_until("it is encrypted again", TIMEOUT, || !warnings().contains("not encrypted"));

@@ -64,7 +64,7 @@ fn inside_a_virtual_machine() {
         wait_for_path(&lab, NODES, "sleeve");
         assert!(lab.full_within(PATIENCE).is_some());
     }
-    let status = lab.verb("n1", &["status", "-o", "json"]).json();
+    let status = lab.status("n1");
     assert!(status["warnings"].to_string().contains("let IP protocol 50 (ESP) pass"), "{status}");
     step("the sleeve carries what IPsec cannot");
     let heard = wire.end();

@@ -158,7 +158,7 @@ fn strangers_get_nothing() {
     let why = || peer(&lab, "n1", "n3")["blocked"].to_string();
     wait_until("the third one has another password", PATIENCE, || why().contains("wrong password"));
     lab.assert_cut(&[("p1", "p3"), ("p2", "p3")], &[]);
-    let warnings = || lab.verb("n1", &["status", "-o", "json"]).json()["warnings"].to_string();
+    let warnings = || lab.status("n1")["warnings"].to_string();
     wait_until("its status names the cause", PATIENCE, || warnings().contains("n3: wrong password"));
 
     let before = figures::resident_kib(lab.agent("n1"));

@@ -135,7 +135,7 @@ fn egress_policies_hold_towards_a_pods_own_node() {
 fn a_network_of_before_there_was_the_choice_stays_open_and_says_so() {
     let lab = lab("t-nodes", "routed");
     add_pods(&lab, &["web@n1"]);
-    let told = || lab.ask("n1", &["status"])["conditions"].to_string().contains("EgressToNodeNotJudged");
+    let told = || lab.status("n1")["conditions"].to_string().contains("EgressToNodeNotJudged");
     assert!(!told());
     // As an agent of release 0.1.0 leaves it.
     let store = tartan_store::Sqlite::open(&lab.file("store", "tartan.db")).expect("the store");

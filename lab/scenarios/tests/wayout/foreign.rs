@@ -10,7 +10,7 @@ use crate::harness::{PATIENCE, SHORT, ask, netns, node, pods};
 
 fn reasons(lab: &Lab) -> Vec<String> {
     // The answer is no while there are reasons, so the exit code is 1.
-    let status = lab.verb("n1", &["status", "-o", "json"]).json();
+    let status = lab.status("n1");
     let reasons = status["reasons"].as_array().expect("a list").clone();
     assert_eq!(status["healthy"], reasons.is_empty());
     reasons.iter().map(|reason| reason.as_str().expect("text").to_owned()).collect()

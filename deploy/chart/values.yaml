@@ -3,17 +3,40 @@
 # The image with the agent, the plugin and the command line.
 image: tartan:0.1.0
 
+# Names of Secrets in the namespace tartan-system with the credentials for the image's registry.
+imagePullSecrets: []
+
 # The interface to the other nodes: a name, a pattern (en[op]*), a range of addresses, or can-reach=ADDRESS.
-# Without it, that of the default route.
+# By default it is the one with the Node's InternalIP.
 interface: ""
 
-# Secrets of the namespace tartan-system: passwords of BGP routers, and `encryption` with the password for encryption between nodes.
+# The directories in which the nodes' container runtime looks for CNI plugins and for their configuration.
+cniBinDir: /opt/cni/bin
+cniConfDir: /etc/cni/net.d
+
+# The API server's host and port, for clusters without kube-proxy. By default agents use the Service `kubernetes`.
+apiServerHost: ""
+apiServerPort: 6443
+
+# Secrets in the namespace tartan-system with passwords of BGP routers. The Secret `encryption`, with the password for
+# encryption between nodes, is always mounted.
 secrets: []
 
-# Whether each node serves metrics at port 8476 of its address, to those whom the Kubernetes API allows.
+# Whether each node serves metrics at its address, to clients that the Kubernetes API authorizes.
 metrics: false
 
-# The `spec` of the ClusterNetwork `default`, which the first agent creates. Later changes: kubectl edit clusternetwork default.
-# `tartan manifest` takes these keys without `network.`.
-network:
-  preset: flannel
+# Ports that agents use on their nodes: for health checks (TCP, loopback only), for metrics (TCP), and for the sleeve (UDP).
+healthPort: 8475
+metricsPort: 8476
+sleevePort: 8473
+
+# The resources of the agent and of its init containers. A CPU limit would slow down the start of pods.
+resources:
+  requests: {cpu: 100m, memory: 100Mi}
+
+# The taints that agents tolerate, besides those of a node that is not ready. By default they tolerate all.
+tolerations: []
+
+# Keys of the `spec` of the ClusterNetwork `default`. An upgrade changes only the keys that it names.
+# `tartan manifest` takes them without `network.`.
+network: {}

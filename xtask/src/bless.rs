@@ -13,7 +13,7 @@ use crate::{machine, run};
 /// # Errors
 /// When a test fails for another reason than its golden text; the changes are shown in any case.
 pub(crate) fn run(root: &Path) -> Result<()> {
-    run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins"]))?;
+    run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins", "--tests"]))?;
     let stop = Stop::on_signals()?;
     let at_once = std::thread::available_parallelism()?.get();
     let accept = |part| {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use cargo_metadata::{Metadata, MetadataCommand};
 use clap::Subcommand;
 
@@ -13,16 +13,18 @@ use crate::{debian, image, machine, run};
 
 const EXAMPLES: &str = "\
 Examples:
-  cargo xtask kubernetes build                 once, about 20 minutes on two cores
-  cargo xtask kubernetes up                    a control plane and two nodes, with Tartan
+  cargo xtask kubernetes up                    a control plane and two workers, with Tartan
+  cargo xtask kubernetes up --family dual --proxy nftables
   cargo xtask kubernetes up --preset calico    any flag of `tartan manifest` may follow
   cargo xtask kubernetes fault --delay 3       agents find a slow API server; without a flag it is well again
   cargo xtask kubernetes down";
 
-/// Unpacks Debian's sources.
-const TO_UNPACK: &[&str] = &["dpkg-dev"];
-/// What nodes run beside what the cache has.
-const TO_RUN: &[&str] = &["iptables", "libseccomp2"];
+/// The packages that nodes and their images are made from, besides what the cache has.
+const TO_RUN: &[&str] = &["iproute2", "iptables", "nftables", "busybox-static", "debian-archive-keyring"];
+/// The exit code of `tartan-kubernetes fetch` if micromamba is missing.
+const NO_MICROMAMBA: i32 = 2;
+/// Builds the programs. Without a test among the targets, cargo would compile all dependencies again with other features.
+const BUILD: [&str; 5] = ["build", "--workspace", "--bins", "--test", "uninstall"];
 
 /// The folder of cargo's default profile.
 pub(crate) const DEBUG: &str = "debug";
@@ -34,8 +36,9 @@ const SHARING: [&str; 3] = ["cluster", "policy", "uninstall"];
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Verb {
-    /// Fill ~/.cache/tartan-kubernetes with Kubernetes, container runtimes and what they need.
-    Build,
+    /// Download Kubernetes and a container runtime into ~/.cache/tartan-kubernetes. `up` and the tests do that, too.
+    #[command(alias = "build")]
+    Fetch,
     /// Bring up a cluster in network namespaces, and install Tartan on it (root).
     Up {
         /// Flags for `tartan-kubernetes up`.
@@ -61,16 +64,16 @@ pub(crate) enum Verb {
 /// # Errors
 /// When something cannot be built, or a cluster does not come up.
 pub(crate) fn run(root: &Path, verb: &Verb) -> Result<()> {
-    debian::ensure(&[debian::TO_BUILD, TO_UNPACK, TO_RUN].concat())?;
+    debian::ensure(&[debian::TO_BUILD, TO_RUN].concat())?;
     if let Verb::Up { .. } = verb {
         machine::require_root("`cargo xtask kubernetes up`")?;
     }
-    run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins"]))?;
+    run::shown(&mut run::cargo(root, &BUILD))?;
     if let Verb::Up { .. } = verb {
         build_image(root, DEBUG)?;
     }
     let (word, flags) = match verb {
-        Verb::Build => ("build", &[][..]),
+        Verb::Fetch => ("fetch", &[][..]),
         Verb::Up { flags } => ("up", flags.as_slice()),
         Verb::Fault { flags } => ("fault", flags.as_slice()),
         Verb::Down { flags } => ("down", flags.as_slice()),
@@ -86,30 +89,31 @@ pub(crate) fn with_cluster(root: &Path, files: &[String], tests: impl FnOnce() -
     let choice = Choice::of(&metadata(root)?, Part::Kubernetes, files)?;
     let need_it = |programs: BTreeSet<&str>| SHARING.iter().any(|program| programs.contains(program));
     let is_needed = choice.programs().is_none_or(need_it);
-    if !is_needed {
-        return tests();
-    }
     // Nodes run these programs.
-    run::shown(&mut run::cargo(root, &["build", "--workspace", "--bins"]))?;
-    if !prepare(root, DEBUG)? {
+    run::shown(&mut run::cargo(root, &BUILD))?;
+    if !prepare(root, DEBUG)? || !is_needed {
         return tests();
     }
     let name = shared_name();
-    let up = run::shown(program(root, DEBUG)?.args(["up", "--name", &name, "--preset", "canal"]));
+    let up = run::shown(
+        program(root, DEBUG)?.args(["up", "--name", &name, "--family", "dual", "--preset", "canal"]),
+    );
     let tested = up.and_then(|()| tests());
     tested.and(run::shown(program(root, DEBUG)?.args(["down", "--name", &name])))
 }
 
-/// Builds what tests need of a cluster, if one can be had here; says whether. Without one they are skipped.
+/// Downloads and builds what clusters need. Returns false if micromamba is missing, in which case their tests are skipped.
 ///
 /// # Errors
-/// When the image cannot be built.
+/// Fails if a download fails or the image cannot be built.
 pub(crate) fn prepare(root: &Path, profile: &str) -> Result<bool> {
-    let has_cluster = run::works(program(root, profile)?.arg("check"));
-    if has_cluster {
-        build_image(root, profile)?;
+    debian::ensure(TO_RUN)?;
+    let fetched = program(root, profile)?.arg("fetch").status().context("cannot start tartan-kubernetes")?;
+    if fetched.code() == Some(NO_MICROMAMBA) {
+        return Ok(false);
     }
-    Ok(has_cluster)
+    ensure!(fetched.success(), "Kubernetes cannot be downloaded; again: cargo xtask kubernetes fetch");
+    build_image(root, profile).map(|()| true)
 }
 
 /// The name of the cluster that tests of this run share.

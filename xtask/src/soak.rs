@@ -78,7 +78,7 @@ fn run_row(root: &Path, row: &Row, stop: &Stop, table: &mut String) -> Result<()
         command
     };
     // Tests run the programs of their own profile.
-    run::shown(&mut cargo(&["build", "--bins"]))?;
+    run::shown(&mut cargo(&["build", "--bins", "--test", row.program]))?;
     (row.prepare)(root)?;
     let test = ["test", "--test", row.program];
     run::shown(cargo(&test).arg("--no-run"))?;

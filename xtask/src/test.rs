@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use crate::crates::Crates;
 use crate::stop::Stop;
 use crate::testing::{self, Golden, Part, Selection, Tally};
-use crate::{debian, deny, kubernetes, machine, run, tidy};
+use crate::{debian, deny, envoy, kubernetes, machine, run, tidy};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -168,7 +168,10 @@ impl Run<'_> {
             Step::Deny => deny::run(self.root),
             Step::Build => self.build(),
             Step::Unit => self.tests(Part::Unit, self.cores + MORE),
-            Step::Scenarios => self.tests(Part::Scenarios, self.labs),
+            Step::Scenarios => {
+                envoy::run(self.root)?;
+                self.tests(Part::Scenarios, self.labs)
+            }
             Step::Kubernetes => {
                 // Those without kubelets mostly wait, but an API server's start takes a core.
                 let (root, files, at_once) = (self.root, self.files, self.cores + 1);

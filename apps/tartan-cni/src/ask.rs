@@ -12,6 +12,7 @@ use serde_json::Value;
 use tartan_api::cni::{Add, Del};
 use tartan_api::rpc::{Answer, FailureCode, Request};
 use tartan_fault::{Point, reach};
+use tartan_model::NetworkName;
 use tartan_rpc::{DelQueue, RpcError};
 
 use crate::failure::Failure;
@@ -21,8 +22,8 @@ const AWAY: Duration = Duration::from_secs(10);
 /// The same where runtimes call for many interfaces in a row: CRI-O gives all DELs of one garbage collection 30 s together
 /// (internal/config/cnimgr, `doGC`).
 const AWAY_FOR_MANY: Duration = Duration::from_secs(3);
-/// The same where a runtime takes no for an answer: containerd's makes the node not ready until it asks again.
-const AWAY_FOR_STATUS: Duration = Duration::from_secs(1);
+/// Maximum time for the agent's answer to STATUS. The kubelet gives its runtime 5 s for its own status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first and the longest pause between two tries. Nothing tells of an agent that comes back in every case: its
 /// folder may be missing, and a socket that nobody listens on looks as one that somebody does.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -37,6 +38,19 @@ pub(crate) fn patiently(
     let outcome = ask(socket, request, netns, patience(request), deadline);
     reach(Point::PluginAnswered);
     value(outcome)
+}
+
+/// Asks whether an ADD could be served. An agent that is down or silent is no failure: runtimes would report the node as not
+/// ready, and Kubernetes would then evict pods whose network still works.
+pub(crate) fn for_status(socket: &str, network: NetworkName) -> Result<(), Failure> {
+    let outcome = call(socket, &Request::Ready { network }, None, Instant::now() + STATUS_TIMEOUT);
+    let is_silent = matches!(
+        outcome,
+        Err(RpcError::Timeout { .. }
+            | RpcError::Broken { .. }
+            | RpcError::Unreachable { reason: Errno::EAGAIN, .. })
+    );
+    if is_silent || is_absent(&outcome) { Ok(()) } else { value(outcome).map(drop) }
 }
 
 /// Asks for an ADD. An upgrade replaces this plugin before the agent, and agents of release 0.1.0 refuse a pod's uid: they are
@@ -149,7 +163,6 @@ fn ask(
 fn patience(request: &Request) -> Duration {
     match request {
         Request::Del(_) | Request::Gc(_) => AWAY_FOR_MANY,
-        Request::Ready { .. } => AWAY_FOR_STATUS,
         _ => AWAY,
     }
 }

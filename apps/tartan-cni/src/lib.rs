@@ -1,12 +1,13 @@
 //! The Tartan CNI plugin: hands what the container runtime wants to the node's agent, and the agent's answer back
-//! (https://www.cni.dev/docs/spec/). It keeps no state, starts no program and touches no network itself. podman 5, which has no CNI,
-//! starts it with a verb.
+//! (https://www.cni.dev/docs/spec/). It keeps no state and starts no program. podman 5, which has no CNI, starts it with a verb. Under the name
+//! `loopback` it serves as that plugin.
 
 mod ask;
 mod config;
 mod environment;
 mod failure;
 mod gc;
+mod loopback;
 mod netns;
 mod outcome;
 mod pod;
@@ -15,11 +16,13 @@ mod serve;
 
 use std::env;
 use std::io::Write;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use serde_json::{Value, json};
 use tartan_api::cni::Version;
+use tartan_api::conflist::LOOPBACK;
 
 use environment::Environment;
 use failure::Failure;
@@ -36,7 +39,11 @@ pub fn main() -> ExitCode {
     }
     let text = config::read(std::io::stdin().lock());
     let version = text.as_ref().ok().and_then(|text| config::version(text).ok()).unwrap_or(Version::NEWEST);
-    let served = text.and_then(|text| serve::command(&Environment::of_process(), &text, deadline));
+    let is_loopback = env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(LOOPBACK));
+    let served = text.and_then(|text| match is_loopback {
+        true => loopback::command(&Environment::of_process(), &text),
+        false => serve::command(&Environment::of_process(), &text, deadline),
+    });
     match served {
         Ok(answer) => say(answer, ExitCode::SUCCESS),
         Err(failure) => say(Some(failure.json(version)), ExitCode::FAILURE),

@@ -24,16 +24,19 @@ pub(crate) fn command(environment: &Environment, text: &[u8], deadline: Instant)
         "DEL" => del(environment, text, deadline),
         "CHECK" => check(environment, text, deadline),
         "GC" => gc(text, deadline),
-        "STATUS" => status(text, deadline),
+        "STATUS" => status(text),
         "VERSION" => version(text),
-        other => {
-            let other: String = other.chars().take(64).collect();
-            let msg = format!(
-                "CNI_COMMAND: {other:?} is not served; this plugin serves ADD, DEL, CHECK, GC, STATUS and VERSION"
-            );
-            Err(Failure::new(code::ENVIRONMENT, msg))
-        }
+        other => Err(unknown(other)),
     }
+}
+
+/// Returns the failure for a command that the specification does not have.
+pub(crate) fn unknown(command: &str) -> Failure {
+    let command: String = command.chars().take(64).collect();
+    let msg = format!(
+        "CNI_COMMAND: {command:?} is not served; this plugin serves ADD, DEL, CHECK, GC, STATUS and VERSION"
+    );
+    Failure::new(code::ENVIRONMENT, msg)
 }
 
 fn add(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
@@ -142,20 +145,22 @@ fn gc(text: &[u8], deadline: Instant) -> Served {
         .map_err(|failure| failure.about(&whom))
 }
 
-fn status(text: &[u8], deadline: Instant) -> Served {
+fn status(text: &[u8]) -> Served {
     config::needs("STATUS", Version::V1_1_0, text)?;
     let conf = config::parse(text)?;
-    let request = Request::Ready { network: conf.network.clone() };
+    if conf.always_ready {
+        return Ok(None);
+    }
     let whom = format!("network {}", conf.network);
     let unready = |failure: Failure| match failure.code {
         code::LIMITED => failure.about(&whom),
         _ => Failure { code: code::NOT_AVAILABLE, ..failure.about(&whom) },
     };
-    ask::patiently(&conf.socket, &request, None, deadline).map(|_| None).map_err(unready)
+    ask::for_status(&conf.socket, conf.network).map(|()| None).map_err(unready)
 }
 
 /// The runtime asks this to find a version that both speak, so any version may ask.
-fn version(text: &[u8]) -> Served {
+pub(crate) fn version(text: &[u8]) -> Served {
     let written = if text.trim_ascii().is_empty() { None } else { config::written_version(text)? };
     let version = written.unwrap_or_else(|| Version::NEWEST.as_str().into());
     Ok(Some(json!({"cniVersion": version, "supportedVersions": Version::ALL})))

@@ -3,6 +3,7 @@
 //! Each question goes by `kubectl exec` to the `tartan` in the pod of a node's agent, so that it takes the caller's own rights and
 //! no open port. This is the one part of the command line that starts a program, but for labs.
 
+mod absent;
 mod agents;
 
 use std::io::Write;
@@ -93,4 +94,9 @@ impl Kubectl {
 /// Returns the text at a JSON pointer.
 pub(crate) fn text<'a>(object: &'a Value, pointer: &str) -> Option<&'a str> {
     object.pointer(pointer).and_then(Value::as_str)
+}
+
+/// Returns the items of the list at a JSON pointer. There are none if it is missing.
+pub(crate) fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }

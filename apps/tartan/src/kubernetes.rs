@@ -2,15 +2,18 @@
 
 #[cfg(test)]
 mod chart;
+mod cluster_pools;
 mod first_network;
 mod install_cni;
 mod manifest;
 mod metrics;
+mod network_update;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]
 mod schemas;
 mod template;
+mod values;
 
 pub(crate) use first_network::{CreateNetwork, create_network};
 pub(crate) use install_cni::{InstallCni, install_cni};

@@ -340,8 +340,9 @@ fn staged(shared: &Shared) -> Result<()> {
 fn ipam(shared: &Shared) -> Result<()> {
     let Some(cluster) = shared.all_nodes() else { return rows::<IpamRow>(shared, &Request::Ipam) };
     let answers = cluster.ask_all(|agent| agent.ask::<Vec<IpamRow>>(&Request::Ipam))?;
+    let checked = answers.check();
     if answers.by_node.is_empty() {
-        answers.check()?;
+        return checked;
     }
     let mut rows: Vec<IpamRow> = answers.by_node.into_iter().flat_map(|(_, rows)| rows).collect();
     rows.sort_by(|a, b| {
@@ -423,7 +424,11 @@ fn is_of_one(a: &DeniedRow, b: &DeniedRow) -> bool {
 fn status(shared: &Shared) -> Result<ExitCode> {
     if let Some(cluster) = shared.all_nodes() {
         let answers = cluster.ask_all(|agent| agent.ask::<Status>(&Request::Status))?;
-        answers.show(shared.output, table::statuses)?;
+        match shared.output {
+            Output::Json => print(&json(&answers.with_missing())?)?,
+            Output::Table | Output::Yaml => print_text(&table::statuses(&answers.by_node, &answers.missing))?,
+        }
+        answers.require_all()?;
         return Ok(code(answers.by_node.iter().all(|(_, status)| status.healthy)));
     }
     let status: Status = agent(shared)?.ask(&Request::Status)?;

@@ -21,6 +21,7 @@ use crate::cluster::{ClusterBackend, ClusterSync, Exit};
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
 use crate::health::Prober;
+use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
 use crate::metrics::Metrics;
 use crate::name_status::NameStatus;
@@ -51,6 +52,8 @@ pub struct Parts<K> {
     pub probes: bool,
     /// Whether questions for containers' names are answered.
     pub serves_names: bool,
+    /// What the agent checks of its installation.
+    pub installation: Installation,
     /// What must outlive the agent.
     pub journal: Journal,
     /// The node's kernel.
@@ -90,6 +93,7 @@ pub struct Agent<K> {
     prober: Prober,
     tunnel: Tunnel,
     denials: DenialLog,
+    installation: Installation,
     events: Events,
     metrics: Arc<Metrics>,
     /// The last tick ended with work left.
@@ -136,6 +140,7 @@ impl<K: NodeKernel> Agent<K> {
             prober,
             tunnel: Tunnel::new(parts.tunnel, now),
             denials,
+            installation: parts.installation,
             events: parts.events,
             metrics: parts.metrics,
             is_unfinished: false,
@@ -339,6 +344,7 @@ impl<K: NodeKernel> Agent<K> {
             prober: &self.prober,
             tunnel: &self.tunnel,
             denials: &self.denials,
+            installation: &self.installation,
             now,
         };
         queries.into_iter().for_each(|query| query.run(&view));

@@ -10,7 +10,8 @@ use std::thread::{self, sleep};
 use std::time::Duration;
 
 use anyhow::Context;
-use tartan_api::conflist::{self, FILE};
+use serde_json::{Map, Value};
+use tartan_api::conflist::{self, FILE, PLUGIN};
 use tartan_api::rpc::{Answer, Request};
 use tartan_model::NetworkName;
 use tracing::{info, warn};
@@ -31,11 +32,14 @@ const REST: Duration = Duration::from_secs(10);
 pub fn write_when_ready(folder: PathBuf, socket: PathBuf) -> anyhow::Result<()> {
     let network: NetworkName = NETWORK.parse()?;
     let run = move || {
-        while !is_ready(&socket, &network) {
+        let path = folder.join(FILE);
+        // A file of an earlier release is upgraded at once: the node is ready already, and must stay so.
+        while !path.exists() && !is_ready(&socket, &network) {
             sleep(LOOK);
         }
-        let (path, text) = (folder.join(FILE), conflist::text(NETWORK, &socket));
-        while let Err(error) = write(&path, &text) {
+        let mut entry = conflist::entry(NETWORK, &socket);
+        entry.insert("alwaysReady".into(), true.into());
+        while let Err(error) = write(&path, entry.clone()) {
             warn!("cannot write {}, so no pod starts: {error}", path.display());
             sleep(REST);
         }
@@ -50,13 +54,22 @@ fn is_ready(socket: &Path, network: &NetworkName) -> bool {
     matches!(tartan_rpc::call(socket, &request, None, TIMEOUT), Ok(Answer::Ok(_)))
 }
 
-/// Replaces the file by a rename in its folder: containerd overlooks a file that comes in any other way than that, or by writing,
-/// where it may read a half of it.
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    if fs::read_to_string(path).is_ok_and(|there| there == text) {
+/// Writes Tartan's entry. Plugins that others have chained to it, such as Istio's, stay.
+fn write(path: &Path, entry: Map<String, Value>) -> io::Result<()> {
+    let old: Value =
+        fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+    let mut new = old.clone();
+    let plugins = new.get_mut("plugins").and_then(Value::as_array_mut).filter(|plugins| plugins.len() > 1);
+    let is_own = |plugin: &&mut Value| plugin.get("type").is_some_and(|name| name == PLUGIN);
+    match plugins.into_iter().flatten().find(is_own) {
+        Some(own) => *own = entry.into(),
+        None => new = conflist::list(entry),
+    }
+    if new == old {
         return Ok(());
     }
-    tartan_files::replace(path, text.as_bytes(), 0o644)
+    // containerd could read half of a file that is written in place, and overlooks one that is moved in from elsewhere.
+    tartan_files::replace(path, format!("{new:#}\n").as_bytes(), 0o644)
 }
 
 #[cfg(test)]
@@ -85,7 +98,7 @@ mod tests {
                 let message = "no block yet".into();
                 return Answer::Error(Failure { code: FailureCode::TryAgain, message });
             }
-            Answer::Ok(serde_json::Value::Null)
+            Answer::Ok(Value::Null)
         }
     }
 
@@ -104,9 +117,23 @@ mod tests {
             sleep(Duration::from_millis(10));
         }
         assert_eq!((late.asked.load(Ordering::SeqCst), late.too_early.load(Ordering::SeqCst)), (3, 0));
-        let list: serde_json::Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
+        let list: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
         assert_eq!(list["plugins"][0]["type"], "tartan-cni");
         assert_eq!(fs::read_dir(net).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn chained_plugins_and_keys_of_the_list_stay() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join(FILE);
+        let list = |own: Value| {
+            let plugins = [own, serde_json::json!({"type": "istio-cni", "ambient_enabled": true})];
+            serde_json::json!({"cniVersion": "0.4.0", "name": "tartan", "plugins": plugins})
+        };
+        fs::write(&path, list(serde_json::json!({"type": PLUGIN, "socket": "/old"})).to_string()).unwrap();
+        let entry = conflist::entry(NETWORK, Path::new("/new"));
+        write(&path, entry.clone()).unwrap();
+        assert_eq!(serde_json::from_slice::<Value>(&fs::read(&path).unwrap()).unwrap(), list(entry.into()));
     }
 
     #[test]
@@ -117,10 +144,10 @@ mod tests {
         fs::write(&path, "{}").unwrap();
         let inode = || fs::metadata(&path).unwrap().ino();
         let old = inode();
-        write(&path, "{ }").unwrap();
+        write(&path, conflist::entry(NETWORK, Path::new("/s"))).unwrap();
         let new = inode();
         assert_ne!(new, old);
-        write(&path, "{ }").unwrap();
+        write(&path, conflist::entry(NETWORK, Path::new("/s"))).unwrap();
         assert_eq!(inode(), new);
     }
 }

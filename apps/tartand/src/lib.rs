@@ -11,6 +11,7 @@ mod credentials;
 mod denials;
 pub mod event;
 mod health;
+pub mod installation;
 pub mod kernel;
 pub mod machine;
 pub mod metrics;

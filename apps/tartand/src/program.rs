@@ -23,6 +23,7 @@ use crate::config::{Config, Guards, StoreUrl, complain, print_man_page};
 use crate::conflist;
 use crate::containers::Containers;
 use crate::event::Inbox;
+use crate::installation::Installation;
 use crate::kernel::UplinkConfig;
 use crate::machine::Machine;
 use crate::metrics::Metrics;
@@ -134,6 +135,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         },
         labels: config.labels.clone(),
         probes: config.probes,
+        installation: Installation::of(config),
         journal,
         kernel,
         cluster: cluster.clone(),

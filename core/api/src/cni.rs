@@ -79,6 +79,9 @@ pub struct NetConf {
     /// The ClusterNetwork to attach to.
     #[serde(default = "NetConf::usual_network")]
     pub network: NetworkName,
+    /// Makes STATUS succeed whatever the agent's state. Kubernetes evicts the running pods of a node whose plugin is not ready.
+    #[serde(default)]
+    pub always_ready: bool,
     /// Arguments by the CNI conventions.
     #[serde(default)]
     pub args: Args,

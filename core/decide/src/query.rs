@@ -22,8 +22,8 @@ pub use crate::containers::{
 pub use crate::decide::decide;
 pub use crate::ipam::blocks::pool_blocks;
 pub use crate::ipam::request::{admits, admits_pod};
-pub use crate::networks::conflict::conflicts;
-pub use crate::networks::pools::unused_pod_cidrs;
+pub use crate::networks::conflict::{conflicts, pool_conflict};
+pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};
 pub use crate::paths::sleeve::sleeve_setup;
 pub use crate::paths::{ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear};
@@ -37,7 +37,8 @@ pub use forecast::{
 };
 pub use proxy::{answer_proxy, has_request_rules, pods_needing_proxy, proxied_pods};
 pub use report::{
-    add_result, desired_state, has_object, least_preferred, pods_without_interface, report_endpoints,
-    report_ipam, report_networks, report_nodes, report_peers, report_route, report_routes, report_uplink,
+    add_result, desired_state, has_object, is_abandoned, least_preferred, pods_without_interface,
+    report_endpoints, report_ipam, report_networks, report_nodes, report_peers, report_route, report_routes,
+    report_uplink,
 };
 pub use survey::{has_staged_policies, with_staged};

@@ -25,7 +25,7 @@ pub struct Uplink {
     pub accepts_routers: bool,
     /// It drops IPv4 packets whose answers would leave by another link (ip-sysctl: rp_filter), or did before us.
     pub is_strict: bool,
-    /// The link of a default route that is preferred by now. This one stays in use as long as it works.
+    /// The link that a new node would choose. This one stays in use as long as it works.
     #[serde(skip)]
     pub preferred: Option<IfName>,
     /// A default route led to it, and no configuration names it.
@@ -46,6 +46,9 @@ pub struct RouterLink {
 pub enum UplinkChoice {
     /// The link of the default route with the lowest metric, of IPv4 if there is one, else of IPv6.
     DefaultRoute,
+    /// The link with this address of a Kubernetes Node. If there is none, or if the node already works by another link, it is
+    /// [`UplinkChoice::DefaultRoute`].
+    OfNode(IpAddr),
     /// The link of this name.
     Named(IfName),
     /// The first link with an address whose name fits: the shortest name, of equally long ones the first by letters.

@@ -1,6 +1,7 @@
 //! ClusterNetwork: one object that says what the network is, the same on every node.
 
 mod preset;
+mod settings;
 mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
 use crate::calico::{Checked, ObjectSelector};
 use crate::meta::CommonMeta;
 pub use preset::Preset;
+pub use settings::Settings;
 pub use transport::Transport;
 
 /// The API version of the objects that Tartan defines.

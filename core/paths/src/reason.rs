@@ -20,7 +20,9 @@ pub enum Reason {
         theirs: Families,
     },
     /// Both nodes name the same address, as machines behind one NAT do.
-    #[error("{peer} names this node's own address {address}; give each node an address of its own")]
+    #[error(
+        "{peer} names this node's own address {address}; give each node an address of its own, or choose another link by the setting `interface`"
+    )]
     SameAddress {
         /// The peer.
         peer: NodeName,

@@ -192,7 +192,7 @@ fn a_shared_address_is_no_way_but_another_family_is() {
     let n2 = node("n2", 1500, &["10.0.2.15/24"]);
     assert_eq!(
         reason(&n1, &n2, &TUNNEL, Family::Ipv4),
-        "vxlan: n2 names this node's own address 10.0.2.15; give each node an address of its own"
+        "vxlan: n2 names this node's own address 10.0.2.15; give each node an address of its own, or choose another link by the setting `interface`"
     );
     let n3 = node("n3", 1500, &["10.0.2.15/24", "2001:db8::3/64"]);
     let n4 = node("n4", 1500, &["10.0.2.15/24", "2001:db8::4/64"]);
@@ -268,7 +268,7 @@ fn behind_nat_the_public_address_counts() {
     // Behind one NAT the tunnel's port leads to one of them only; on their own link they meet.
     assert_eq!(
         reason(&n2, &n3, &TUNNEL, Family::Ipv4),
-        "vxlan: n3 names this node's own address 203.0.113.2; give each node an address of its own"
+        "vxlan: n3 names this node's own address 203.0.113.2; give each node an address of its own, or choose another link by the setting `interface`"
     );
     assert_eq!(direct(&n2, &n3, Family::Ipv4), n3.address(Family::Ipv4));
 }

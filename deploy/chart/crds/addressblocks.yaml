@@ -21,10 +21,11 @@ spec:
         description: A range of pod addresses that one node has claimed. Its agent writes it.
         properties:
           spec:
+            description: The claim.
             type: object
             required: [network, cidr, node, nodeName]
             properties:
-              network: {type: string}
-              cidr: {type: string, format: cidr}
-              node: {type: string}
-              nodeName: {type: string}
+              network: {type: string, description: The name of the ClusterNetwork.}
+              cidr: {type: string, format: cidr, description: The block.}
+              node: {type: string, description: The node's stable ID.}
+              nodeName: {type: string, description: The node's name.}

@@ -18,27 +18,29 @@ spec:
         description: The interfaces of a node's pods, for the policies of other nodes. Its agent writes it.
         properties:
           endpoints:
+            description: One entry for each interface.
             type: array
             items:
               type: object
               required: [container, interface, pod, network, addresses]
               properties:
-                container: {type: string}
-                interface: {type: string}
-                pod: {type: string}
-                network: {type: string}
-                addresses: {type: array, items: {type: string}}
-                labels: {type: object, additionalProperties: {type: string}}
+                container: {type: string, description: The runtime's ID of the sandbox.}
+                interface: {type: string, description: The name of the interface in the pod.}
+                pod: {type: string, description: The namespace and name of the pod.}
+                network: {type: string, description: The name of the ClusterNetwork.}
+                addresses: {type: array, items: {type: string}, description: The addresses of the interface.}
+                labels: {type: object, additionalProperties: {type: string}, description: The pod's labels.}
                 ports:
+                  description: The pod's named ports.
                   type: array
                   items:
                     type: object
                     required: [name, protocol, port]
                     properties:
-                      name: {type: string}
-                      protocol: {type: string}
-                      port: {type: integer}
-                serviceAccount: {type: string}
-                names: {type: array, items: {type: string}}
-                mac: {type: string}
-                sinceMs: {type: integer, format: int64}
+                      name: {type: string, description: The port's name.}
+                      protocol: {type: string, description: The port's protocol.}
+                      port: {type: integer, description: The port's number.}
+                serviceAccount: {type: string, description: The pod's service account.}
+                names: {type: array, items: {type: string}, description: Further DNS names of the pod.}
+                mac: {type: string, description: The MAC address if the network is one Ethernet segment.}
+                sinceMs: {type: integer, format: int64, description: When the interface was added in milliseconds since 1970.}

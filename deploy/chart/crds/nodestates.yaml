@@ -23,39 +23,45 @@ spec:
         description: What a node tells the others, and its health in short. Its agent writes it.
         properties:
           spec:
+            description: What the node publishes.
             type: object
             properties:
               node:
+                description: How other nodes reach this one.
                 type: object
                 required: [id, name, addresses, mtu]
                 properties:
-                  id: {type: string}
-                  name: {type: string}
-                  addresses: {type: array, items: {type: string}}
-                  publicAddresses: {type: array, items: {type: string}}
-                  mtu: {type: integer}
-                  labels: {type: object, additionalProperties: {type: string}}
+                  id: {type: string, description: The node's stable ID.}
+                  name: {type: string, description: The node's name.}
+                  addresses: {type: array, items: {type: string}, description: The addresses of its uplink.}
+                  publicAddresses: {type: array, items: {type: string}, description: The addresses that other nodes use instead if it is behind NAT.}
+                  mtu: {type: integer, description: The MTU of its uplink.}
+                  labels: {type: object, additionalProperties: {type: string}, description: Its labels.}
                   sleeve:
+                    description: Its end of the userspace tunnel.
                     type: object
                     nullable: true
                     required: [port]
                     properties:
-                      port: {type: integer}
-                      key: {type: string}
-                  unreachable: {type: array, items: {type: string}}
-                  knows: {type: integer}
-              podCIDRs: {type: array, items: {type: string}}
+                      port: {type: integer, description: The UDP port.}
+                      key: {type: string, description: The public key.}
+                  unreachable: {type: array, items: {type: string}, description: The IDs of the nodes that it does not reach.}
+                  knows: {type: integer, description: The level of object kinds that its agent supports.}
+              podCIDRs: {type: array, items: {type: string}, description: The ranges of the Node that pods have addresses from.}
               bgp:
+                description: The BGP settings from the Node's annotations.
                 type: object
                 # Kubernetes 1.20 leaves null in place of an object whose keys an apply takes away.
                 nullable: true
                 properties:
-                  asNumber: {type: integer, format: int64}
-                  routeReflectorClusterID: {type: string}
+                  asNumber: {type: integer, format: int64, description: The node's own autonomous system.}
+                  routeReflectorClusterID: {type: string, description: The cluster ID if the node is a route reflector.}
           status:
             type: object
+            description: What agents report.
             properties:
               conditions:
+                description: Ready says whether the node is healthy.
                 type: array
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys: [type]
@@ -63,9 +69,9 @@ spec:
                   type: object
                   required: [type, status]
                   properties:
-                    type: {type: string}
-                    status: {type: string, enum: ["True", "False", Unknown]}
-                    reason: {type: string}
-                    message: {type: string}
-                    observedGeneration: {type: integer, format: int64}
-                    lastTransitionTime: {type: string, format: date-time}
+                    type: {type: string, description: The name of the condition.}
+                    status: {type: string, enum: ["True", "False", Unknown], description: Whether the condition holds.}
+                    reason: {type: string, description: The cause as one word.}
+                    message: {type: string, description: The details.}
+                    observedGeneration: {type: integer, format: int64, description: The generation that the condition refers to.}
+                    lastTransitionTime: {type: string, format: date-time, description: When the status last changed.}

@@ -1,4 +1,13 @@
+{{- /* `helm upgrade --reuse-values` ignores values.yaml, and earlier releases lack these keys. */}}
+{{- $_ := merge .Values (dict "cniBinDir" "/opt/cni/bin" "cniConfDir" "/etc/cni/net.d" "apiServerPort" 6443) }}
+{{- $_ := merge .Values (dict "healthPort" 8475 "metricsPort" 8476 "sleevePort" 8473) }}
+{{- $_ := merge .Values (dict "resources" (dict "requests" (dict "cpu" "100m" "memory" "100Mi"))) }}
+{{- /* Helm refuses to adopt a namespace that a user has created, for example for a Secret. */}}
+{{- $namespace := lookup "v1" "Namespace" "" "tartan-system" }}
+{{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $namespace }}
+{{- $isForeign := and (not (empty $namespace)) (ne $owner .Release.Name) }}
 # Tartan for Kubernetes. `tartan manifest` prints this file with your settings.
+{{- if not $isForeign }}
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -6,6 +15,7 @@ metadata:
   labels:
     # Agents change the network of their nodes.
     pod-security.kubernetes.io/enforce: privileged
+{{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -67,21 +77,26 @@ rules:
 - apiGroups: [tartan.dev]
   resources: [clusternetworks]
   verbs: [create, get, list, watch]
+# Changed settings of this manifest.
+- apiGroups: [tartan.dev]
+  resources: [clusternetworks]
+  resourceNames: [default]
+  verbs: [patch]
 - apiGroups: [tartan.dev]
   resources: [nodestates, nodeendpoints, addressblocks]
   verbs: [create, delete, get, list, patch, watch]
 - apiGroups: [tartan.dev]
   resources: [clusternetworks/status, nodestates/status]
   verbs: [patch]
-# Whether a definition was replaced, which deletes its objects.
+# Which kinds are defined, and whether a definition was replaced, which deletes its objects.
 - apiGroups: [apiextensions.k8s.io]
   resources: [customresourcedefinitions]
-  resourceNames:
-  - addressblocks.tartan.dev
-  - clusternetworks.tartan.dev
-  - nodeendpoints.tartan.dev
-  - nodestates.tartan.dev
-  verbs: [get]
+  verbs: [get, list, watch]
+# Whether Calico's own API server is down.
+- apiGroups: [apiregistration.k8s.io]
+  resources: [apiservices]
+  resourceNames: [v3.projectcalico.org]
+  verbs: [get, list, watch]
 # The condition NetworkUnavailable, and what nodes of flannel read.
 - apiGroups: [""]
   resources: [nodes/status]
@@ -146,11 +161,11 @@ data:
   # After a change: kubectl -n tartan-system rollout restart daemonset tartan
   tartand.toml: |
     store = "kubernetes"
-    metrics_listen = "127.0.0.1:8475"
+    metrics_listen = "127.0.0.1:{{ .Values.healthPort }}"
     cni_config_dir = "/etc/cni/net.d"
     sysctl_dir = "/host/proc/sys"
     bpf_dir = "/host/bpf/tartan"
-  # Created by the first agent if the cluster has no ClusterNetwork. Later changes: kubectl edit clusternetwork default
+  # An agent that starts creates this network, or applies the keys that have changed here.
   network.yaml: |
     apiVersion: tartan.dev/v1alpha1
     kind: ClusterNetwork
@@ -177,14 +192,35 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: tartan
+      annotations:
+        # Restarts the agents when the network's settings change.
+        tartan.dev/network-checksum: "{{ toJson .Values.network | sha256sum }}"
     spec:
       serviceAccountName: tartan
+{{- if .Values.imagePullSecrets }}
+      imagePullSecrets:
+{{- range .Values.imagePullSecrets }}
+{{- if kindIs "string" . }}
+      - name: {{ toJson . }}
+{{- else }}
+      - {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 10
       tolerations:
+{{- if .Values.tolerations }}
+      # A node is not ready until its agent has run.
+      - {key: node.kubernetes.io/not-ready, operator: Exists}
+{{- range .Values.tolerations }}
+      - {{ toJson . }}
+{{- end }}
+{{- else }}
       - operator: Exists
+{{- end }}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -197,6 +233,7 @@ spec:
       - name: install-cni
         image: {{ toJson .Values.image }}
         command: [tartan, install-cni]
+        resources: {{ toJson .Values.resources }}
         securityContext:
           # Where SELinux is enforced, other types may not use the folders of the node.
           seLinuxOptions: {type: spc_t}
@@ -209,6 +246,12 @@ spec:
       - name: create-network
         image: {{ toJson .Values.image }}
         command: [tartan, create-network, /etc/tartan/network.yaml]
+{{- if .Values.apiServerHost }}
+        env:
+        - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }
+        - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.apiServerPort }}"}
+{{- end }}
+        resources: {{ toJson .Values.resources }}
         securityContext:
           seLinuxOptions: {type: spc_t}
           capabilities: {drop: [ALL]}
@@ -225,6 +268,18 @@ spec:
         env:
         - name: TARTAN_NODE_NAME
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+        - name: TARTAN_NODE_IP
+          valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+        - {name: TARTAN_HOST_CNI_BIN_DIR, value: {{ toJson .Values.cniBinDir }} }
+        - {name: TARTAN_HOST_CNI_CONF_DIR, value: {{ toJson .Values.cniConfDir }} }
+        - {name: TARTAN_MANIFEST_NETWORK, value: /etc/tartan/network.yaml}
+{{- if ne (toJson .Values.sleevePort) "8473" }}
+        - {name: TARTAN_SLEEVE_PORT, value: "{{ .Values.sleevePort }}"}
+{{- end }}
+{{- if .Values.apiServerHost }}
+        - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }
+        - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.apiServerPort }}"}
+{{- end }}
 {{- if .Values.interface }}
         - name: TARTAN_INTERFACE
           value: {{ toJson .Values.interface }}
@@ -237,55 +292,60 @@ spec:
             - NET_ADMIN
             - NET_RAW
             - SYS_ADMIN
-{{- if or (eq .Values.network.preset "calico") (eq .Values.network.fabric "bgp") }}
             # BGP listens at port 179.
             - NET_BIND_SERVICE
-{{- end }}
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           seccompProfile: {type: RuntimeDefault}
         # The agent answers on the node's loopback interface only.
         startupProbe:
-          httpGet: {host: 127.0.0.1, port: 8475, path: /healthz}
+          httpGet: {host: 127.0.0.1, port: {{ .Values.healthPort }}, path: /healthz}
           periodSeconds: 2
           timeoutSeconds: 5
           failureThreshold: 30
         livenessProbe:
-          httpGet: {host: 127.0.0.1, port: 8475, path: /healthz}
+          httpGet: {host: 127.0.0.1, port: {{ .Values.healthPort }}, path: /healthz}
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 6
         readinessProbe:
-          httpGet: {host: 127.0.0.1, port: 8475, path: /readyz}
+          httpGet: {host: 127.0.0.1, port: {{ .Values.healthPort }}, path: /readyz}
           periodSeconds: 5
           timeoutSeconds: 5
-        # A limit would slow down the start of pods.
-        resources:
-          requests: {cpu: 100m, memory: 100Mi}
+        resources: {{ toJson .Values.resources }}
         volumeMounts:
         - {name: config, mountPath: /etc/tartan/tartand.toml, subPath: tartand.toml}
+        - {name: config, mountPath: /etc/tartan/network.yaml, subPath: network.yaml}
         - {name: state, mountPath: /var/lib/tartan}
         - {name: run, mountPath: /run/tartan}
         - {name: cni-config, mountPath: /etc/cni/net.d}
+        - {name: cni-plugins, mountPath: /opt/cni/bin, readOnly: true}
         # As containerd names the network namespaces of pods.
         - {name: netns, mountPath: /var/run/netns, readOnly: true, mountPropagation: HostToContainer}
         - {name: sysctl, mountPath: /host/proc/sys/net}
         - {name: bpf, mountPath: /host/bpf}
         # The sleeve's device is made by /dev/net/tun.
         - {name: tun, mountPath: /dev/net}
+        - {name: secret-encryption, mountPath: /etc/tartan/secrets/encryption, readOnly: true}
 {{- range .Values.secrets }}
+{{- if ne . "encryption" }}
         - {name: secret-{{ . }}, mountPath: /etc/tartan/secrets/{{ . }}, readOnly: true}
+{{- end }}
 {{- end }}
 {{- if .Values.metrics }}
       # Passes the agent's metrics on, so that no other machine talks to a process with rights.
       - name: metrics
         image: {{ toJson .Values.image }}
-        command: [tartan, serve-metrics, --address, $(POD_IP), --port, "8476", --from, "127.0.0.1:8475"]
+        command: [tartan, serve-metrics, --address, $(POD_IP), --port, "{{ .Values.metricsPort }}", --from, "127.0.0.1:{{ .Values.healthPort }}"]
         env:
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
+{{- if .Values.apiServerHost }}
+        - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }
+        - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.apiServerPort }}"}
+{{- end }}
         ports:
-        - {name: metrics, containerPort: 8476}
+        - {name: metrics, containerPort: {{ .Values.metricsPort }} }
         securityContext:
           runAsNonRoot: true
           runAsUser: 65534
@@ -304,9 +364,9 @@ spec:
       - name: run
         hostPath: {path: /run/tartan, type: DirectoryOrCreate}
       - name: cni-config
-        hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
+        hostPath: {path: {{ toJson .Values.cniConfDir }}, type: DirectoryOrCreate}
       - name: cni-plugins
-        hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
+        hostPath: {path: {{ toJson .Values.cniBinDir }}, type: DirectoryOrCreate}
       - name: netns
         hostPath: {path: /run/netns, type: DirectoryOrCreate}
       - name: sysctl
@@ -315,7 +375,11 @@ spec:
         hostPath: {path: /sys/fs/bpf}
       - name: tun
         hostPath: {path: /dev/net, type: DirectoryOrCreate}
+      - name: secret-encryption
+        secret: {secretName: encryption, defaultMode: 0400, optional: true}
 {{- range .Values.secrets }}
+{{- if ne . "encryption" }}
       - name: secret-{{ . }}
         secret: {secretName: {{ toJson . }}, defaultMode: 0400, optional: true}
+{{- end }}
 {{- end }}

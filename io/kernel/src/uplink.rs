@@ -42,22 +42,35 @@ impl Kernel {
         if let Some(current) = current {
             snapshot.current.clone_from(&current.addresses);
         }
-        let mut by_default_route = *choice == UplinkChoice::DefaultRoute && !snapshot.defaults.is_empty();
-        let mut preferred = None;
+        let by_default_route = current.filter(|current| current.by_default_route);
+        let kept = by_default_route.and_then(|current| snapshot.still_works(&current.name));
+        let has_current = by_default_route.is_some_and(|current| snapshot.has(&current.name));
+        let (mut is_by_default_route, mut preferred) = (false, None);
         let found = match choice {
-            UplinkChoice::DefaultRoute => {
-                let best = snapshot.by_default_route();
-                let current = current.filter(|current| current.by_default_route);
-                match current.and_then(|current| snapshot.still_works(&current.name)) {
+            UplinkChoice::DefaultRoute | UplinkChoice::OfNode(_) => {
+                let of_node = match choice {
+                    UplinkChoice::OfNode(address) => Some(snapshot.holding(Cidr::host(*address))),
+                    _ => None,
+                };
+                // The link stays the uplink if it loses that address: it may get it back, or have been renumbered.
+                let chosen =
+                    current.filter(|current| !current.by_default_route && snapshot.has(&current.name));
+                let of_node = of_node.and_then(|found| match found {
+                    Ok(found) => Some(Ok(found)),
+                    Err(_) => chosen.map(|current| snapshot.named(&current.name, &self.links)),
+                });
+                is_by_default_route = kept.is_some() || (of_node.is_none() && !snapshot.defaults.is_empty());
+                let is_of_node = of_node.is_some();
+                let best = of_node.unwrap_or_else(|| snapshot.by_default_route());
+                match kept {
                     Some(kept) => {
-                        by_default_route = true;
                         let other = best.ok().filter(|best| best.link != kept.link);
                         preferred = other.and_then(|best| Some(snapshot.link(best.link)?.name.clone()));
                         Ok(kept)
                     }
                     // Do not fall back to another link while the current one exists: during boot it may get its address
                     // at any moment.
-                    None if current.is_some_and(|current| snapshot.has(&current.name)) => best,
+                    None if is_of_node || has_current => best,
                     None => best.or_else(|none| snapshot.only_link().ok_or(none)),
                 }
             }
@@ -65,10 +78,7 @@ impl Kernel {
             UplinkChoice::Like(pattern) => {
                 snapshot.first(|link| pattern.fits(&link.name)).ok_or(NoUplink::Unlike(pattern.clone()))
             }
-            UplinkChoice::Holding(range) => snapshot
-                .first(|link| snapshot.in_range(link.index, range).next().is_some())
-                .map(|found| Selection { range: Some(*range), ..found })
-                .ok_or(NoUplink::NotIn(*range)),
+            UplinkChoice::Holding(range) => snapshot.holding(*range),
             UplinkChoice::Reaching(address) => {
                 self.lookup(*address).and_then(|route| snapshot.reaching(*address, &route))
             }
@@ -84,7 +94,7 @@ impl Kernel {
             accepts_routers: uplink.accepts_routers || self.accepts_routers(&uplink.name),
             is_strict: self.is_strict(&uplink.name),
             preferred,
-            by_default_route,
+            by_default_route: is_by_default_route,
             ..uplink
         }))
     }
@@ -342,6 +352,12 @@ impl NetworkSnapshot {
         let link = self.links.iter().find(|link| link.name == *name)?;
         let is_used = |entry: &&Candidate| entry.link == link.index && self.is_current(entry);
         self.addresses.iter().find(is_used).map(|entry| Selection::link(entry.link))
+    }
+
+    /// Returns the first link with an address in this range.
+    fn holding(&self, range: Cidr) -> Result<Selection, NoUplink> {
+        let found = self.first(|link| self.in_range(link.index, &range).next().is_some());
+        found.map(|found| Selection { range: Some(range), ..found }).ok_or(NoUplink::NotIn(range))
     }
 
     fn has(&self, name: &IfName) -> bool {

@@ -58,7 +58,7 @@ impl Access {
             "kind": "TokenReview",
             "spec": {"token": token},
         });
-        let answer = self.api.create("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
+        let answer = self.api.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
         if answer.pointer("/status/authenticated") != Some(&Value::Bool(true)) {
             return Ok(Verdict::Unknown);
         }
@@ -74,7 +74,7 @@ impl Access {
                 "nonResourceAttributes": {"path": path, "verb": "get"},
             },
         });
-        let answer = self.api.create("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await?;
+        let answer = self.api.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await?;
         let is_allowed = answer.pointer("/status/allowed") == Some(&Value::Bool(true));
         Ok(if is_allowed { Verdict::Allowed } else { Verdict::Forbidden })
     }

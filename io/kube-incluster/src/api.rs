@@ -5,8 +5,7 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -26,8 +25,6 @@ use tokio_rustls::TlsConnector;
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// How long one request may take.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
-/// How long to wait before a request is tried again.
-const PAUSE: Duration = Duration::from_secs(1);
 
 /// The API server.
 #[derive(Debug, Clone)]
@@ -76,17 +73,6 @@ pub enum ApiError {
     },
 }
 
-/// What became of an object that was to be the first of its kind.
-#[derive(Debug, Clone, PartialEq)]
-pub enum First {
-    /// It was created.
-    Created,
-    /// There are others, which stay as they are. None are listed if one was created at the same moment.
-    Others(Vec<Value>),
-    /// There is none, but there was one.
-    Deleted,
-}
-
 impl ApiServer {
     /// The one of this pod's cluster.
     ///
@@ -104,69 +90,59 @@ impl ApiServer {
         ApiServer { host, port, account }
     }
 
-    /// Creates an object unless there is one of its kind, or was one: objects at the path `traces` come after the first, and
-    /// outlive it. Tries again for as long as `patience` gives an error, counted from the first try: the server may be away, or
-    /// the kind not be defined yet.
+    /// Returns the server's name or address.
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Returns the objects at a path.
     ///
     /// # Errors
-    /// The last error.
-    pub fn create_first(
-        &self,
-        path: &str,
-        object: &Value,
-        traces: &str,
-        patience: impl Fn(&ApiError) -> Duration,
-    ) -> Result<First, ApiError> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
-        let runtime = runtime.map_err(|source| self.unreachable(source.into()))?;
-        let start = Instant::now();
-        loop {
-            match runtime.block_on(self.try_create_first(path, object, traces)) {
-                Err(error) if start.elapsed() < patience(&error) => sleep(PAUSE),
-                tried => return tried,
-            }
-        }
-    }
-
-    async fn try_create_first(&self, path: &str, object: &Value, traces: &str) -> Result<First, ApiError> {
-        // Asked first, so that no trace of an object that comes meanwhile is taken for one of a deleted object.
-        let had_one = !self.list(&format!("{traces}?limit=1")).await?.is_empty();
-        let others = self.list(path).await?;
-        if !others.is_empty() {
-            return Ok(First::Others(others));
-        }
-        if had_one {
-            return Ok(First::Deleted);
-        }
-        match self.create(path, object).await {
-            Ok(_) => Ok(First::Created),
-            // Another node was quicker.
-            Err(ApiError::Refused { status: 409, .. }) => Ok(First::Others(Vec::new())),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
-        let mut list = self.ask(Method::GET, path, None).await?;
+    /// Fails if the server is unreachable or refuses.
+    pub fn list(&self, path: &str) -> Result<Vec<Value>, ApiError> {
+        let mut list = self.wait(self.ask(Method::GET, path, None))?;
         let items = list.get_mut("items").and_then(Value::as_array_mut);
         Ok(items.map(std::mem::take).unwrap_or_default())
     }
 
+    /// Creates an object.
+    ///
+    /// # Errors
+    /// Fails if the server is unreachable or refuses.
+    pub fn create(&self, path: &str, object: &Value) -> Result<(), ApiError> {
+        self.wait(self.post(path, object)).map(drop)
+    }
+
+    /// Changes an object by a JSON merge patch (RFC 7386).
+    ///
+    /// # Errors
+    /// Fails if the server is unreachable or refuses.
+    pub fn patch(&self, path: &str, patch: &Value) -> Result<(), ApiError> {
+        self.wait(self.ask(Method::PATCH, path, Some(patch))).map(drop)
+    }
+
     /// Sends an object, and returns the server's answer.
-    pub(crate) async fn create(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
+    pub(crate) async fn post(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
         self.ask(Method::POST, path, Some(object)).await
+    }
+
+    fn wait(&self, request: impl Future<Output = Result<Value, ApiError>>) -> Result<Value, ApiError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+        runtime.map_err(|source| self.unreachable(source.into()))?.block_on(request)
     }
 
     async fn ask(&self, method: Method, path: &str, object: Option<&Value>) -> Result<Value, ApiError> {
         let token = self.read("token")?;
         let body = object.map(Value::to_string).unwrap_or_default();
+        let format =
+            if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(HOST, &self.host)
             .header(AUTHORIZATION, format!("Bearer {}", token.trim()))
             .header(ACCEPT, "application/json")
-            .header(CONTENT_TYPE, "application/json")
+            .header(CONTENT_TYPE, format)
             .body(Full::new(Bytes::from(body)))
             .map_err(|error| self.unreachable(error.into()))?;
         let answer = timeout(REQUEST_TIME, self.send(request)).await;

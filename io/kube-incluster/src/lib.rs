@@ -6,5 +6,5 @@ mod access;
 mod api;
 mod metrics;
 
-pub use api::{ApiError, ApiServer, First};
+pub use api::{ApiError, ApiServer};
 pub use metrics::{MetricsError, MetricsServer};

@@ -5,7 +5,6 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
-use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
@@ -15,11 +14,10 @@ use rustls::{
     StreamOwned,
 };
 use serde_json::{Value, json};
-use tartan_kube_incluster::{ApiError, ApiServer, First, MetricsServer};
+use tartan_kube_incluster::{ApiError, ApiServer, MetricsServer};
 use tempfile::TempDir;
 
 const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
-const NODES: &str = "/apis/tartan.dev/v1alpha1/nodestates";
 
 /// Answers a request, by method, path and body, with a status and an object.
 type Answer = fn(usize, &str, &Value) -> (u16, Value);
@@ -91,45 +89,22 @@ fn reply(stream: &mut impl Write, status: u16, body: &str) {
     stream.flush().unwrap();
 }
 
-/// Creates a network if there was none, and tries for so many seconds.
-fn create_first(api: &Api, seconds: u64) -> Result<First, ApiError> {
-    let network = json!({"kind": "ClusterNetwork"});
-    api.server.create_first(NETWORKS, &network, NODES, |_| Duration::from_secs(seconds))
-}
-
 #[test]
-fn the_first_object_of_a_kind_is_created_when_its_definition_is_there() {
-    let api = Api::new(|number, line, _| match (number, line.split(' ').next()) {
-        (0, _) => (404, json!({"message": "the server could not find the requested resource"})),
-        (_, Some("GET")) => (200, json!({"items": []})),
-        _ => (201, json!({})),
+fn objects_are_listed_created_and_patched() {
+    let api = Api::new(|number, _, _| match number {
+        0 => (200, json!({"items": [{"kind": "x"}]})),
+        1 => (201, json!({})),
+        _ => (403, json!({"message": "may not patch"})),
     });
-    assert_eq!(create_first(&api, 30).unwrap(), First::Created);
-    let traces = format!("GET {NODES}?limit=1");
-    assert_eq!(api.asked(), [traces.clone(), traces, format!("GET {NETWORKS}"), format!("POST {NETWORKS}")]);
-    assert_eq!(api.asked.lock().unwrap()[3].1, json!({"kind": "ClusterNetwork"}));
-}
-
-#[test]
-fn an_object_that_is_there_or_comes_meanwhile_stays() {
-    let there = Api::new(|_, _, _| (200, json!({"items": [{"kind": "x"}]})));
-    assert_eq!(create_first(&there, 0).unwrap(), First::Others(vec![json!({"kind": "x"})]));
-    assert_eq!(there.asked().len(), 2);
-    let quicker = Api::new(|number, _, _| if number < 2 { (200, json!({})) } else { (409, json!({})) });
-    assert_eq!(create_first(&quicker, 0).unwrap(), First::Others(Vec::new()));
-    let refusing = Api::new(|_, _, _| (403, json!({"message": "may not list"})));
-    let error = create_first(&refusing, 0).unwrap_err();
-    assert!(error.to_string().contains("403 may not list"), "{error}");
-}
-
-#[test]
-fn an_object_that_somebody_has_deleted_does_not_come_back() {
-    let api = Api::new(|_, line, _| {
-        let items = if line.contains("nodestates") { json!([{}]) } else { json!([]) };
-        (200, json!({"items": items}))
-    });
-    assert_eq!(create_first(&api, 0).unwrap(), First::Deleted);
-    assert!(api.asked().iter().all(|line| line.starts_with("GET ")));
+    assert_eq!(api.server.list(NETWORKS).unwrap(), [json!({"kind": "x"})]);
+    api.server.create(NETWORKS, &json!({"kind": "ClusterNetwork"})).unwrap();
+    let error = api.server.patch(NETWORKS, &json!({})).unwrap_err();
+    assert!(
+        matches!(&error, ApiError::Refused { status: 403, message, .. } if message == "may not patch"),
+        "{error}"
+    );
+    assert_eq!(api.asked(), ["GET", "POST", "PATCH"].map(|method| format!("{method} {NETWORKS}")));
+    assert_eq!(api.asked.lock().unwrap()[1].1, json!({"kind": "ClusterNetwork"}));
 }
 
 /// Knows the tokens `prometheus` and `visitor`, and lets the first one read metrics.

@@ -155,7 +155,7 @@ pub(crate) fn plug_router(lab: &LabName, router: &str, index: u32, uplink: u8, l
 ///
 /// # Errors
 /// When there is no wire, or the kernel refuses.
-pub(crate) fn unplug(lab: &LabName, index: u32, layout: Layout) -> Result<()> {
+pub fn unplug(lab: &LabName, index: u32, layout: Layout) -> Result<()> {
     let mut on_wire = Rtnl::open_in(open(&lab.netns(WIRE))?.as_fd())?;
     for uplink in 0..layout.uplinks {
         on_wire.delete_link(&link(&port_of(index, uplink))?)?;

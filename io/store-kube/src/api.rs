@@ -13,7 +13,8 @@ use kube::Client;
 use kube::client::Body;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Mutex, OnceCell};
+use serde_json::Value;
+use tokio::sync::{Mutex, OnceCell, broadcast};
 use tokio::time::{sleep, timeout};
 
 use crate::pause::{Pauses, jittered_by};
@@ -26,12 +27,17 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 const MAX_REFUSAL: usize = 64 << 10;
 /// The namespace that every cluster has from its beginning. Its uid tells one cluster from another.
 const OLDEST: &str = "/api/v1/namespaces/kube-system";
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+/// Maximum number of changed definitions that are kept for a watch. One that has missed some looks for its kind again.
+const MAX_CHANGES: usize = 256;
 
 /// A way to send requests. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Api {
     client: Client,
     state: Arc<State>,
+    /// The names of CustomResourceDefinitions and APIServices that have changed.
+    definitions: broadcast::Sender<Arc<str>>,
 }
 
 #[derive(Default)]
@@ -111,7 +117,7 @@ impl From<Status> for Refusal {
 
 impl Api {
     pub(crate) fn new(client: Client) -> Api {
-        Api { client, state: Arc::default() }
+        Api { client, state: Arc::default(), definitions: broadcast::Sender::new(MAX_CHANGES) }
     }
 
     /// Sends a request; returns the answer once it begins, if it is none of an error.
@@ -182,9 +188,28 @@ impl Api {
         Ok(served.map(|served| served.resources).unwrap_or_default())
     }
 
-    /// Waits for at most this time. All watches that wait as long go on at the same time.
-    pub(crate) async fn rest(&self, time: Duration) {
-        sleep(jittered_by(&self.state.chance, time)).await;
+    /// Returns a random time up to this one. It is the same for all watches, so that they share their requests.
+    pub(crate) fn pause(&self, time: Duration) -> Duration {
+        jittered_by(&self.state.chance, time)
+    }
+
+    /// Returns the channel with the names of changed definitions.
+    pub(crate) fn definitions(&self) -> &broadcast::Sender<Arc<str>> {
+        &self.definitions
+    }
+
+    /// Returns true if an extension API server serves this kind, and Kubernetes confirms that this server is down.
+    pub(crate) async fn is_extension_down(&self, place: Place) -> bool {
+        let Some(name) = place.api_service() else { return false };
+        let Ok(Some(service)) = self.get::<Value>(&format!("{API_SERVICES}/{name}")).await else {
+            return false;
+        };
+        let mut conditions =
+            service.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
+        let is =
+            |condition: &Value, key: &str, word: &str| condition.get(key).is_some_and(|found| found == word);
+        let is_extension = service.pointer("/spec/service").is_some_and(Value::is_object);
+        is_extension && conditions.any(|it| is(it, "type", "Available") && is(it, "status", "False"))
     }
 
     /// Whether the server has a kind, as it said within this time. One request tells that of all kinds of an API.

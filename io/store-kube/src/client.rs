@@ -76,6 +76,24 @@ impl KubeClient {
         self.follow(resource, Box::new(move |event| report(event.map(&read))));
     }
 
+    /// Works like [`KubeClient::watch`], for CustomResourceDefinitions or APIServices. Each change also wakes the watches that
+    /// wait for that kind.
+    pub fn watch_definitions<T: Send + 'static>(
+        &self,
+        resource: Resource,
+        read: impl Fn(&RawValue) -> T + Send + 'static,
+        mut report: impl FnMut(Event<T>) -> bool + Send + 'static,
+    ) {
+        let changes = self.api.definitions().clone();
+        self.watch(resource, read, move |event| {
+            if let Event::Put(name, _) | Event::Deleted(name) = &event {
+                // It fails only if no watch is left.
+                changes.send(name.as_str().into()).ok();
+            }
+            report(event)
+        });
+    }
+
     /// All that is the same for each type, so that it is compiled once.
     fn follow(&self, resource: Resource, report: Report) {
         // It ends with the thread, or with the last report.
@@ -119,10 +137,13 @@ impl KubeClient {
 
     fn texts(&self, resource: Resource) -> Result<Vec<Box<RawValue>>, KubeError> {
         self.wait(|api| async move {
-            let mut position = 0;
-            while let Some(place) = resource.place(position) {
+            for place in resource.places() {
                 match list_at(&api, &resource, place).await {
-                    Err(error) if is_answer(&error, 404) => position += 1,
+                    Err(error) if is_answer(&error, 404) => {}
+                    Err(error)
+                        if is_answer(&error, 503)
+                            && resource.storage.is_some()
+                            && api.is_extension_down(place).await => {}
                     outcome => return outcome,
                 }
             }
@@ -149,7 +170,21 @@ impl KubeClient {
         name: &str,
         object: &impl Serialize,
     ) -> Result<(), KubeError> {
-        self.apply_at(&format!("{}/status", object_path(resource, name)), STATUS_WRITER, object)
+        self.apply_status_as(STATUS_WRITER, resource, name, object)
+    }
+
+    /// Works like [`KubeClient::apply_status`] for another field manager, whose fields survive when the usual one applies.
+    ///
+    /// # Errors
+    /// [`KubeError`].
+    pub fn apply_status_as(
+        &self,
+        manager: &str,
+        resource: &Resource,
+        name: &str,
+        object: &impl Serialize,
+    ) -> Result<(), KubeError> {
+        self.apply_at(&format!("{}/status", object_path(resource, name)), manager, object)
     }
 
     fn apply_at(&self, path: &str, writer: &str, object: &impl Serialize) -> Result<(), KubeError> {

@@ -21,6 +21,20 @@ pub(crate) struct Place {
     pub(crate) plural: &'static str,
 }
 
+impl Place {
+    /// Returns the name of the kind's CustomResourceDefinition, or `None` in the core API.
+    pub(crate) fn definition(self) -> Option<String> {
+        let (group, _) = self.api.strip_prefix("/apis/")?.split_once('/')?;
+        Some(format!("{}.{group}", self.plural))
+    }
+
+    /// Returns the name of the APIService that routes requests for the kind, or `None` in the core API.
+    pub(crate) fn api_service(self) -> Option<String> {
+        let (group, version) = self.api.strip_prefix("/apis/")?.split_once('/')?;
+        Some(format!("{version}.{group}"))
+    }
+}
+
 /// Objects of one kind.
 #[derive(Debug, Clone)]
 pub struct Resource {
@@ -32,6 +46,8 @@ pub struct Resource {
     /// Where those have which value (RFC 6901).
     selected: Option<(String, String)>,
     is_metadata_only: bool,
+    /// The API in which an extension API server stores the objects.
+    pub(crate) storage: Option<&'static str>,
     pub(crate) is_custom: bool,
     pub(crate) is_optional: bool,
 }
@@ -46,6 +62,7 @@ impl Resource {
             selector: None,
             selected: None,
             is_metadata_only: false,
+            storage: None,
             is_custom: false,
             is_optional: false,
         }
@@ -60,6 +77,14 @@ impl Resource {
     #[must_use]
     pub fn or_in(mut self, api: &'static str, plural: &'static str) -> Resource {
         self.others.push(Place { api, plural });
+        self
+    }
+
+    /// Declares that an extension API server may serve the kind, and stores its objects in this other API. A watch does not wait
+    /// for such a server while it is down. The caller must follow the other API, too.
+    #[must_use]
+    pub fn stored_in(mut self, api: &'static str) -> Resource {
+        self.storage = Some(api);
         self
     }
 
@@ -113,6 +138,11 @@ impl Resource {
         }
     }
 
+    /// Returns all places where a server may have the kind.
+    pub(crate) fn places(&self) -> impl Iterator<Item = Place> {
+        [self.first].into_iter().chain(self.others.iter().copied())
+    }
+
     /// Whether an object of the kind is one of them.
     pub(crate) fn has(&self, object: &Value) -> bool {
         let is_value = |(place, value): &(String, String)| {
@@ -140,10 +170,9 @@ impl Resource {
     }
 
     /// The path of the kind's definition. None for optional kinds: others install them, and clients may not read those.
-    pub(crate) fn definition(&self, Place { api, plural }: Place) -> Option<String> {
-        let group = api.strip_prefix("/apis/")?.split('/').next()?;
+    pub(crate) fn definition(&self, place: Place) -> Option<String> {
         let is_required = self.is_custom && !self.is_optional;
-        is_required.then(|| format!("{DEFINITIONS}/{plural}.{group}"))
+        place.definition().filter(|_| is_required).map(|name| format!("{DEFINITIONS}/{name}"))
     }
 
     /// A page of the list, which goes on from this token.

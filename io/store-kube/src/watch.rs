@@ -7,16 +7,18 @@ mod known;
 mod wire;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use serde_json::value::RawValue;
-use tokio::time::{sleep, timeout_at};
+use tokio::sync::broadcast;
+use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::api::{Api, PATIENCE, Status, get};
 use crate::pause::{Pauses, jittered};
 use crate::resource::Place;
-use crate::{KubeError, Refusal, Resource};
+use crate::{KubeError, Resource};
 use known::{Known, Listing, version};
 use wire::{Bookmark, Head, Kind, Line, Lines, Page};
 
@@ -122,6 +124,8 @@ pub(crate) struct Watcher {
     definition: Option<String>,
     /// When another definition was found.
     redefined: Option<Instant>,
+    /// The names of changed definitions.
+    changes: broadcast::Receiver<Arc<str>>,
     /// Whether the server lists within a watch (Kubernetes API concepts, "Streaming lists").
     streams: bool,
     /// There was a whole list.
@@ -137,6 +141,7 @@ pub(crate) struct Watcher {
 impl Watcher {
     pub(crate) fn new(api: Api, resource: Resource, report: Report) -> Watcher {
         Watcher {
+            changes: api.definitions().subscribe(),
             api,
             place: resource.first(),
             position_of_place: 0,
@@ -188,10 +193,17 @@ impl Watcher {
         if is_forbidden(&error) && !self.is_kind_served().await.unwrap_or(true) {
             return self.wait_for_kind().await;
         }
+        let is_unavailable = error.refusal().is_some_and(|refusal| refusal.code == 503);
+        if let Some(storage) = self.resource.storage.filter(|_| is_unavailable)
+            && self.api.is_extension_down(self.place).await
+        {
+            return self.bypass_extension(storage).await;
+        }
         if error.is_away() {
             self.api.miss(returns);
         }
-        self.report_words(in_words(&error))?;
+        let place = if is_unavailable { format!("{}: ", self.place.api) } else { String::new() };
+        self.report_words(place + &in_words(&error))?;
         if error.is_away() {
             self.api.wait_for_return(returns).await;
         } else {
@@ -214,29 +226,48 @@ impl Watcher {
         Ok(())
     }
 
-    /// The kind may be defined later, or elsewhere. What was known of it stays.
-    async fn wait_for_kind(&mut self) -> Outcome<()> {
+    /// Goes on to the next place where the server may have the kind. Returns false if there is none, and the first is next.
+    fn try_next_place(&mut self) -> bool {
         self.start_over();
-        self.position_of_place += 1;
-        if let Some(place) = self.resource.place(self.position_of_place) {
-            self.place = place;
+        let next = self.resource.place(self.position_of_place + 1);
+        self.position_of_place = if next.is_some() { self.position_of_place + 1 } else { 0 };
+        self.place = next.unwrap_or(self.resource.first());
+        next.is_some()
+    }
+
+    /// Goes on without an extension API server that is down. It may run in a pod that waits for this agent.
+    async fn bypass_extension(&mut self, storage: &'static str) -> Outcome<()> {
+        if self.try_next_place() {
             return Ok(());
         }
-        (self.place, self.position_of_place) = (self.resource.first(), 0);
+        // Copies of stored objects would hide later changes of them.
+        let stored = self.api.kinds(storage).await.unwrap_or_default();
+        if stored.iter().any(|kind| kind.name == self.place.plural) {
+            self.forget_all()?;
+        }
+        self.wait_for_definition().await
+    }
+
+    fn forget_all(&mut self) -> Outcome<()> {
+        for name in self.known.missing(&BTreeSet::new()) {
+            self.known.remove(&name);
+            self.tell(Event::Deleted(name.into()))?;
+        }
+        Ok(())
+    }
+
+    /// The kind may be defined later, or elsewhere. What was known of it stays.
+    async fn wait_for_kind(&mut self) -> Outcome<()> {
+        if self.try_next_place() {
+            return Ok(());
+        }
         let since = *self.absent_since.get_or_insert_with(Instant::now);
         let is_gone = self.resource.is_optional && since.elapsed() >= REWRITING;
         if is_gone && self.api.is_same_cluster(true).await.unwrap_or(false) {
-            for name in self.known.missing(&BTreeSet::new()) {
-                self.known.remove(&name);
-                self.tell(Event::Deleted(name.into()))?;
-            }
+            self.forget_all()?;
         }
         if self.resource.is_optional && self.known.count() == 0 {
-            if !std::mem::replace(&mut self.is_listed, true) || self.failure.take().is_some() {
-                self.tell(Event::Synced)?;
-            }
-            self.wait_for_definition().await;
-            return Ok(());
+            return self.wait_for_definition().await;
         }
         let words =
             format!("the API server has no {}; apply the manifest of this release again", self.place.plural);
@@ -245,20 +276,36 @@ impl Watcher {
         Ok(())
     }
 
-    /// Waits until the server may have an optional kind.
-    async fn wait_for_definition(&mut self) {
+    /// Reports that there is nothing more to list, and waits until the server may have an optional kind.
+    async fn wait_for_definition(&mut self) -> Outcome<()> {
+        let had_failed = self.failure.take().is_some();
+        if !std::mem::replace(&mut self.is_listed, true) || had_failed {
+            self.tell(Event::Synced)?;
+        }
         loop {
             self.attempts += 1;
-            // Only soon after the start it is likely that somebody is about to define it.
+            // Polling covers a server that needs a moment to serve a new kind, and clients that may not watch definitions.
             let pause = Duration::from_secs(1 << self.attempts.min(9)).min(LONGEST_ABSENCE);
-            self.api.rest(pause).await;
-            for place in (0..).map_while(|position| self.resource.place(position)) {
+            if timeout(self.api.pause(pause), self.definition_changed()).await.is_ok() {
+                self.attempts = 0;
+                sleep(jittered(SPREAD)).await;
+                return Ok(());
+            }
+            for place in self.resource.places() {
                 // If the server does not tell, the objects are asked for.
                 if self.api.has_kind(place, pause / 8).await.unwrap_or(true) {
-                    return;
+                    return Ok(());
                 }
             }
         }
+    }
+
+    /// Returns when the definition of this kind may have changed.
+    async fn definition_changed(&mut self) {
+        let names = self.resource.places().flat_map(|place| [place.definition(), place.api_service()]);
+        let names: Vec<String> = names.flatten().collect();
+        while self.changes.recv().await.is_ok_and(|changed| !names.iter().any(|name| **name == *changed)) {}
+        self.changes = self.changes.resubscribe();
     }
 
     /// Lists if that is needed, and reports changes until the server ends the watch.
@@ -280,7 +327,14 @@ impl Watcher {
                         None => self.go_on(bookmark.version()),
                     }
                 }
-                Kind::Error => return Err(error_of(object)?.into()),
+                Kind::Error => {
+                    let error = error_of(object)?;
+                    if listing.is_none() || !refuses_streaming(&error) {
+                        return Err(error.into());
+                    }
+                    self.streams = false;
+                    return Ok(());
+                }
             }
         }
         Ok(())
@@ -291,8 +345,10 @@ impl Watcher {
         if self.position.is_none() && self.streams {
             match self.begin_watch().await {
                 Ok(lines) => return Ok((lines, Some(Listing::default()))),
-                // Older servers refuse it, each in its own way.
-                Err(KubeError::Refused(Refusal { code: 400 | 422, .. })) => self.streams = false,
+                // Older servers refuse it, each in its own way. After an error of the server it is tried again next time.
+                Err(error) if refuses_streaming(&error) => {
+                    self.streams = error.refusal().is_some_and(|refusal| refusal.code >= 500);
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -544,6 +600,12 @@ impl Watcher {
         self.failure = Some(words.clone());
         self.tell(Event::Failed(words))
     }
+}
+
+/// Returns true if a list in pages may succeed after a streamed list has failed with this error. A server whose etcd is too old
+/// for streaming answers with 500.
+fn refuses_streaming(error: &KubeError) -> bool {
+    error.refusal().is_some_and(|refusal| !matches!(refusal.code, 401 | 403 | 404 | 429))
 }
 
 fn is_forbidden(error: &KubeError) -> bool {

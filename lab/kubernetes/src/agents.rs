@@ -1,5 +1,5 @@
 //! Agents as plain programs on an API server: no kubelet, and pods that only Tartan's plugin knows. What an agent makes of the API's
-//! answers is seen sooner than in a whole [`Cluster`](crate::Cluster), and on newer versions.
+//! answers is seen sooner than in a whole [`Cluster`](crate::Cluster), and on older versions, too.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -22,10 +22,10 @@ use tartan_netlab::store::LabStore;
 use tartan_netlab::wire::{self, Layout};
 use tartan_netlab::{agent, cni, network};
 
-use crate::cache::{Cache, Part};
+use crate::cache::{Cache, Release};
 use crate::command::{feed, run};
-use crate::control::{Control, ControlProgram, PORT, TOKENS};
-use crate::daemon::ends_of_logs;
+use crate::control::{Control, PORT, TOKENS};
+use crate::daemon::{ends_of_logs, wait_until};
 use crate::pki::{self, AUTHORITY, Authority};
 use crate::proxy::Proxy;
 
@@ -52,7 +52,7 @@ pub struct Agents {
 #[derive(Debug, Clone, Copy)]
 pub struct Setup<'a> {
     /// Whose API server it is.
-    pub version: Part,
+    pub version: Release,
     /// For each node the ranges that the cluster gives it for its pods; without any, agents claim blocks.
     pub ranges: &'a [&'a [&'a str]],
     /// What differs from the preset `canal`, as `key=value`.
@@ -66,10 +66,11 @@ impl Agents {
     /// [`Usage`] when the cache lacks the version; when an agent is not healthy in time.
     pub fn up(lab: &LabName, cache: &Cache, setup: Setup<'_>) -> Result<Agents> {
         require_root()?;
-        if let Some(why) = cache.lacks(&[Part::Runtimes, setup.version]) {
+        if let Some(why) = cache.lacks() {
             bail!(Usage(why));
         }
-        let control = Control { lab: lab.clone(), cache: cache.clone(), version: setup.version };
+        let layout = Layout::plain(Family::Ipv4);
+        let control = Control { lab: lab.clone(), cache: cache.clone(), version: setup.version, layout };
         let agents = Agents { control, programs: Programs::within(&crate::programs()?)? };
         agents.build(setup)?;
         Ok(agents)
@@ -96,7 +97,7 @@ impl Agents {
     /// What `kubectl` says of one that is refused.
     pub fn write(&self, objects: &[Value]) -> Result<()> {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
-        // The newest server has no schemas by which kubectl could check or merge.
+        // Some tests write fields that the server does not know.
         let words = ["apply", "--server-side", "--force-conflicts", "--validate=false", "--filename=-"];
         feed(&mut self.control.kubectl(&words), &list.to_string())
     }
@@ -168,10 +169,12 @@ impl Agents {
             self.control.proxy()?,
             self.programs.tartand(),
         );
-        let wrapper = programs.join("tartand");
+        // The lab recognizes an agent by the name of its process, which the script must not have before it.
+        let wrapper = programs.join("as-in-pod");
         fs::write(&wrapper, script)?;
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
         agent::start_by(lab, node, &wrapper)?;
+        wait_until("the script has started the agent", PATIENCE, || agent::pid(lab, node).is_some())?;
         Ok(account.join("token"))
     }
 
@@ -219,10 +222,10 @@ impl Agents {
         })?;
         wire::create(lab, layout)?;
         let authority = Authority::new()?;
-        self.control.prepare(layout, &authority)?;
-        self.control.write_script()?;
+        self.control.prepare(&authority)?;
+        self.control.write_scripts()?;
         self.control.start_api()?;
-        self.control.start(ControlProgram::Proxy)?;
+        self.control.start_proxy()?;
         self.define(serde_json::to_value(network)?, &nodes, ranges)?;
         for node in &nodes {
             wire::plug(lab, node.name.as_str(), node.index, layout)?;
@@ -236,7 +239,8 @@ impl Agents {
         let manifest = run(Command::new(self.programs.tartan()).arg("manifest"))?;
         let kinds =
             manifest.split("\n---\n").filter(|object| object.contains("kind: CustomResourceDefinition"));
-        let words = ["apply", "--server-side", "--validate=false", "--filename=-"];
+        // As the guide says for servers that do not know validation rules.
+        let words = ["apply", "--validate=false", "--filename=-"];
         feed(&mut self.control.kubectl(&words), &kinds.collect::<Vec<_>>().join("\n---\n"))?;
         let established = ["wait", "--for=condition=Established", "crd", "--all", "--timeout=30s"];
         run(&mut self.control.kubectl(&established))?;

@@ -1,116 +1,76 @@
-//! What clusters are made of, by version.
+//! The programs that clusters are made of, in `~/.cache/tartan-kubernetes`.
 
-use std::ffi::OsStr;
 use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
-/// A part of the cache, which is built by itself.
+/// A release of Kubernetes. Each one has its own directory in the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
-    /// containerd 1.6 and 2, runc, reference plugins, kubectl, and the image of plain pods.
-    Runtimes,
-    /// All of Kubernetes 1.20, the last version whose source Debian has whole.
-    Kubernetes,
-    /// The API server's machinery of the newest version, without admission and defaults of built-in kinds.
-    Machinery,
+pub enum Release {
+    /// Everything for a cluster: Kubernetes, Helm, containerd, runc, etcd, and the images of the system pods.
+    Current,
+    /// The API server of the oldest release that Tartan supports.
+    Oldest,
 }
 
-/// The cache, `~/.cache/tartan-kubernetes`.
+/// The cache of downloaded programs.
 #[derive(Debug, Clone)]
 pub struct Cache(PathBuf);
 
-/// A container runtime.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Containerd {
-    /// 1.6, which speaks with kubelets of 1.20.
-    One,
-    /// 2, which asks plugins for their status.
-    Two,
-}
+impl Release {
+    /// All releases.
+    pub const ALL: [Release; 2] = [Release::Current, Release::Oldest];
 
-impl Part {
-    /// All of them, those that take least first.
-    pub const ALL: [Part; 3] = [Part::Runtimes, Part::Kubernetes, Part::Machinery];
-
-    /// What the name of its folder begins with, before a version that may change from build to build.
-    fn prefix(self) -> &'static str {
+    /// Returns the version as conda-forge names it.
+    pub fn version(self) -> &'static str {
         match self {
-            Part::Runtimes => "runtimes-1",
-            Part::Kubernetes => "kubernetes-1.20.2",
-            Part::Machinery => "machinery-",
+            Release::Current => "1.34.3",
+            Release::Oldest => "1.20.3",
         }
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Part::Runtimes => "container runtimes",
-            Part::Kubernetes => "Kubernetes 1.20",
-            Part::Machinery => "the newest API machinery",
-        })
-    }
-}
-
-impl Containerd {
-    pub(crate) fn folder(self) -> &'static str {
-        match self {
-            Containerd::One => "containerd-1",
-            Containerd::Two => "containerd-2",
-        }
+        write!(f, "Kubernetes {}", self.version())
     }
 }
 
 impl Cache {
-    /// The cache of this user, whether it has anything or not.
+    /// Returns this user's cache, which may be empty.
     ///
     /// # Errors
-    /// When the user has no home.
+    /// Fails if the user has no home directory.
     pub fn of_user() -> Result<Cache> {
         tartan_vm::folder_of_user("tartan-kubernetes").map(Cache)
     }
 
-    /// Whether a part needs no build.
-    pub fn has(&self, part: Part) -> bool {
-        self.find(part).is_some()
+    /// Returns the reason why clusters cannot run here, or `None` if the cache is complete.
+    pub fn lacks(&self) -> Option<String> {
+        let missing = Release::ALL.into_iter().find(|release| !self.directory(*release).is_dir())?;
+        Some(format!(
+            "{missing} is not in {}; download it, with micromamba in PATH: cargo xtask kubernetes fetch",
+            self.0.display()
+        ))
     }
 
-    /// The newest API server that is there. Where there is none, that of Kubernetes 1.20 has to do.
-    pub fn newest_server(&self) -> Part {
-        if self.has(Part::Machinery) { Part::Machinery } else { Part::Kubernetes }
-    }
-
-    /// Why a test that needs these parts cannot run here; None if it can.
-    pub fn lacks(&self, parts: &[Part]) -> Option<String> {
-        let part = parts.iter().find(|part| !self.has(**part))?;
-        Some(format!("{part}: not in {}; build it: cargo xtask kubernetes build", self.0.display()))
-    }
-
-    /// The folder of all parts.
-    pub(crate) fn folder(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.0
     }
 
-    /// The folder of a part of this version, which need not be there.
-    pub(crate) fn place(&self, part: Part, version: &str) -> PathBuf {
-        self.0.join(format!("{}{version}", part.prefix()))
+    pub(crate) fn directory(&self, release: Release) -> PathBuf {
+        self.0.join(format!("v{}", release.version()))
     }
 
-    /// A file of a part.
-    pub fn file(&self, part: Part, name: &str) -> PathBuf {
-        self.find(part).unwrap_or_else(|| self.place(part, "")).join(name)
+    /// Returns the path of a program of a release.
+    pub fn program(&self, release: Release, name: &str) -> PathBuf {
+        self.directory(release).join("bin").join(name)
     }
 
-    /// The newest build of a part.
-    fn find(&self, part: Part) -> Option<PathBuf> {
-        let begins = |path: &PathBuf| {
-            path.file_name().and_then(OsStr::to_str).is_some_and(|name| name.starts_with(part.prefix()))
-        };
-        let entries = fs::read_dir(&self.0).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-        entries.filter(begins).filter(|path| path.is_dir()).max()
+    /// Returns the archive of an image, such as `plain` or `kube-proxy`.
+    pub fn image(&self, name: &str) -> PathBuf {
+        self.directory(Release::Current).join(format!("images/{name}.tar"))
     }
 }
 
@@ -119,17 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_build_of_a_part_is_found_and_no_lock() {
+    fn cache_is_complete_only_with_every_release() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache(folder.path().to_owned());
-        assert!(cache.lacks(&Part::ALL).unwrap().contains("cargo xtask kubernetes build"));
-        for name in ["machinery-1.36.4", "machinery-1.37.0", "kubernetes-1.20.2"] {
-            fs::create_dir(folder.path().join(name)).unwrap();
-            fs::write(folder.path().join(format!("{name}.lock")), "").unwrap();
+        for release in Release::ALL {
+            let reason = cache.lacks().unwrap();
+            assert!(reason.contains(release.version()) && reason.contains("kubernetes fetch"), "{reason}");
+            std::fs::create_dir(cache.directory(release)).unwrap();
         }
-        let newest = folder.path().join("machinery-1.37.0/apiserver");
-        assert_eq!(cache.file(Part::Machinery, "apiserver"), newest);
-        assert!(cache.has(Part::Kubernetes) && !cache.has(Part::Runtimes));
-        assert_eq!(cache.lacks(&[Part::Kubernetes, Part::Machinery]), None);
+        assert_eq!(cache.lacks(), None);
     }
 }

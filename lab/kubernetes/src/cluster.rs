@@ -5,54 +5,53 @@ mod pods;
 
 use std::fs;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use tartan_model::Family;
 use tartan_netlab::error::{Usage, require_root};
 use tartan_netlab::names::{DIRECTORY, LabName};
-use tartan_netlab::parallel;
-use tartan_netlab::wire::{self, Layout};
+use tartan_netlab::{parallel, wire};
 
-use crate::cache::{Cache, Containerd, Part};
+use crate::cache::{Cache, Release};
 use crate::command::run;
-use crate::control::{Control, ControlProgram};
+use crate::control::{self, Control};
 use crate::daemon::{ends_of_logs, wait_until};
 use crate::groups;
-use crate::kubelet::NodeProgram;
+use crate::kubeadm::{self, Options};
 use crate::node::Node;
-use crate::pki::Authority;
 
 pub use install::NAMESPACE;
 pub use pods::RunningPod;
 
-/// The nodes that run pods; the control plane is beside them.
-const NODES: [&str; 2] = ["n1", "n2"];
-/// How long kubelets may take to tell the API server of their nodes.
-const REGISTER: Duration = Duration::from_secs(60);
-/// The file that says that a cluster came up as a whole.
+/// Maximum time until the controllers have started.
+const CONTROLLERS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The file with the cluster's options. It is written when the cluster is up.
 const COMPLETE: &str = "complete";
+const WORKER_IMAGES: [&str; 3] = ["plain", "kube-proxy", "coredns"];
+const CONTROL_IMAGES: [&str; 4] = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
 
 /// A cluster that is up.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     lab: LabName,
     cache: Cache,
+    options: Options,
 }
 
 impl Cluster {
-    /// Brings up a control plane and two nodes, which wait for a network. If that fails, nothing is left.
+    /// Starts a control plane node and two workers, which wait for a network. If that fails, nothing is left.
     ///
     /// # Errors
-    /// [`Usage`] when the cache is not filled or the name is taken; when a program does not do its work in time.
-    pub fn up(lab: &LabName, cache: &Cache) -> Result<Cluster> {
+    /// Fails with [`Usage`] if the cache is incomplete or the name is taken, and otherwise if a program does not start in time.
+    pub fn up(lab: &LabName, cache: &Cache, options: Options) -> Result<Cluster> {
         require_root()?;
-        if let Some(why) = cache.lacks(&[Part::Runtimes, Part::Kubernetes]) {
+        if let Some(why) = cache.lacks() {
             bail!(Usage(why));
         }
         claim(lab)?;
-        let cluster = Cluster { lab: lab.clone(), cache: cache.clone() };
+        let cluster = Cluster { lab: lab.clone(), cache: cache.clone(), options };
         cluster.build().map_err(|error| {
             let error = anyhow!("{error:#}\n{}", ends_of_logs(&lab.directory()));
             match Cluster::down(lab) {
@@ -65,8 +64,8 @@ impl Cluster {
 
     /// The cluster of this name, if it is up.
     pub fn find(lab: &LabName, cache: &Cache) -> Option<Cluster> {
-        let is_complete = lab.directory().join(COMPLETE).exists();
-        is_complete.then(|| Cluster { lab: lab.clone(), cache: cache.clone() })
+        let options = serde_json::from_slice(&fs::read(lab.directory().join(COMPLETE)).ok()?).ok()?;
+        Some(Cluster { lab: lab.clone(), cache: cache.clone(), options })
     }
 
     /// Takes a cluster down, or what is left of one; false if there was none.
@@ -74,11 +73,17 @@ impl Cluster {
     /// # Errors
     /// What could not be taken away, after all that could has been.
     pub fn down(lab: &LabName) -> Result<bool> {
-        let containers = groups::containers(&lab.directory());
+        let nodes = fs::read_dir(lab.directory()).into_iter().flatten().flatten();
+        let groups: Vec<_> = nodes.flat_map(|node| groups::of_node(&node.path())).collect();
         let was_there = tartan_netlab::down::down(lab);
-        let removed = groups::remove(&containers);
+        let removed = groups::remove(&groups);
         let was_there = was_there?;
         removed.map(|()| was_there)
+    }
+
+    /// Returns the options that the cluster was started with.
+    pub fn options(&self) -> Options {
+        self.options
     }
 
     /// Its name.
@@ -88,12 +93,37 @@ impl Cluster {
 
     /// Its control plane.
     pub fn control(&self) -> Control {
-        Control { lab: self.lab.clone(), cache: self.cache.clone(), version: Part::Kubernetes }
+        let (lab, cache) = (self.lab.clone(), self.cache.clone());
+        Control { lab, cache, version: Release::Current, layout: self.options.layout() }
     }
 
-    /// Its nodes, `n1` and `n2`.
+    /// Returns the workers, `n1` and `n2`.
     pub fn nodes(&self) -> [Node; 2] {
-        NODES.map(|name| Node::new(&self.lab, &self.cache, name, Containerd::One))
+        let [_, one, two] = self.all_nodes();
+        [one, two]
+    }
+
+    /// Returns the control plane's node and the workers.
+    pub fn all_nodes(&self) -> [Node; 3] {
+        let nodes = [(control::PLACE, control::INDEX), ("n1", 1), ("n2", 2)];
+        nodes.map(|(name, index)| Node::new(&self.lab, &self.cache, name, index))
+    }
+
+    /// Returns a node's address in each of the cluster's families.
+    ///
+    /// # Errors
+    /// Fails if the node's index does not fit the wire.
+    pub fn addresses(&self, node: &Node) -> Result<Vec<IpAddr>> {
+        self.options.addresses(node.index())
+    }
+
+    /// Cuts a node's power and starts it again.
+    ///
+    /// # Errors
+    /// Fails if the node does not run, or does not come back.
+    pub fn reboot(&self, node: &Node) -> Result<()> {
+        node.halt(self.options.layout())?;
+        node.boot(self.options.layout())
     }
 
     /// Runs `kubectl`, and gives what it prints.
@@ -105,44 +135,32 @@ impl Cluster {
     }
 
     fn build(&self) -> Result<()> {
-        let layout = Layout::plain(Family::Ipv4);
-        wire::create(&self.lab, layout)?;
-        let authority = Authority::new()?;
+        wire::create(&self.lab, self.options.layout())?;
         let control = self.control();
-        control.prepare(layout, &authority)?;
-        control.write_script()?;
-        let nodes = self.nodes();
-        for (index, node) in (1..).zip(&nodes) {
-            wire::plug(&self.lab, node.name(), index, layout)?;
-        }
+        control.write_scripts()?;
+        let [first, workers @ ..] = self.all_nodes();
+        self.boot(&first, &CONTROL_IMAGES)?;
         thread::scope(|scope| {
-            let api = scope.spawn(|| control.start_api());
-            let booted = parallel::each(nodes.to_vec(), nodes.len(), |node| self.boot(&node));
-            api.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(booted)
+            let init = scope.spawn(|| kubeadm::init(&first, &control, self.options));
+            let booted = workers.iter().try_for_each(|node| self.boot(node, &[]));
+            init.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(booted)
         })?;
-        for program in [ControlProgram::Proxy, ControlProgram::Controllers, ControlProgram::Scheduler] {
-            control.start(program)?;
-        }
-        for (index, node) in (1..).zip(&nodes) {
-            node.join(&authority, &control.url()?, layout.node_address(index)?.address())?;
-            node.start(NodeProgram::Kubelet)?;
-            node.start(NodeProgram::KubeProxy)?;
-        }
-        wait_until("both nodes are known to the API server", REGISTER, || {
-            self.kubectl(&["get", "nodes", "--output=name"])
-                .is_ok_and(|names| names.lines().count() == nodes.len())
+        control.start_proxy()?;
+        parallel::each(workers.to_vec(), workers.len(), |node| kubeadm::join(&node, &control, self.options))?;
+        wait_until("all nodes have their pod ranges", CONTROLLERS_TIMEOUT, || {
+            let ranges = self.kubectl(&["get", "nodes", "--output=jsonpath={.items[*].spec.podCIDR}"]);
+            ranges.is_ok_and(|ranges| ranges.split_whitespace().count() == self.all_nodes().len())
         })?;
         // Without it no pod can be created.
-        wait_until("the namespace `default` has its service account", REGISTER, || {
+        wait_until("the namespace `default` has its service account", CONTROLLERS_TIMEOUT, || {
             self.kubectl(&["get", "serviceaccount", "default"]).is_ok()
         })?;
-        Ok(fs::write(self.lab.directory().join(COMPLETE), "")?)
+        Ok(fs::write(self.lab.directory().join(COMPLETE), serde_json::to_vec(&self.options)?)?)
     }
 
-    fn boot(&self, node: &Node) -> Result<()> {
-        node.boot()?;
-        node.start_runtime()?;
-        node.import(&self.cache.file(Part::Runtimes, "plain.tar"))
+    fn boot(&self, node: &Node, more_images: &[&str]) -> Result<()> {
+        node.boot(self.options.layout())?;
+        WORKER_IMAGES.iter().chain(more_images).try_for_each(|name| node.import(&self.cache.image(name)))
     }
 }
 

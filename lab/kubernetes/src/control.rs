@@ -1,7 +1,8 @@
-//! The control plane of a cluster, in a network namespace of its own.
+//! The API server, the proxy in front of it, and kubectl. In a [`Cluster`](crate::Cluster) kubeadm runs the API server; for
+//! [`Agents`](crate::Agents) it is a plain process that this module starts.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
@@ -11,20 +12,18 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tartan_kernel::{Rtnl, netns};
-use tartan_model::{Family, InterfaceAddress};
-use tartan_netlab::names::LabName;
+use tartan_kernel::netns;
+use tartan_netlab::names::{LabName, WIRE};
 use tartan_netlab::wire::{self, Layout};
 
-use crate::cache::{Cache, Part};
+use crate::cache::{Cache, Release};
 use crate::daemon::Daemon;
 use crate::pki::{self, Authority, Subject};
 
-/// The place among the nodes where the control plane is.
-const PLACE: &str = "control";
-/// The addresses of all pods.
-pub const PODS: &str = "10.244.0.0/16";
-/// Those of Services. The first one is the API server's.
+/// The names of the machines with the control plane and with the proxy.
+pub(crate) const PLACE: &str = "control";
+const PROXY_PLACE: &str = "proxy";
+/// The range of Services. Its first address is the API server's.
 const SERVICES: &str = "10.96.0.0/16";
 const API_SERVICE: &str = "10.96.0.1";
 /// Where etcd listens, in the control plane's network namespace.
@@ -32,7 +31,7 @@ const ETCD: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 2379);
 /// The port of the API server, and of the proxy before it, which has an address of its own.
 pub(crate) const PORT: u16 = 6443;
 /// Its number among the nodes, and that which the proxy's address would belong to.
-const INDEX: u32 = 0;
+pub(crate) const INDEX: u32 = 0;
 const PROXY_INDEX: u32 = 249;
 /// The tokens of agents that run outside of pods: the one that they begin with, and one to replace it.
 pub const TOKENS: [&str; 2] = ["lab-agent", "lab-agent-renewed"];
@@ -46,8 +45,8 @@ const START: Duration = Duration::from_secs(90);
 pub struct Control {
     pub(crate) lab: LabName,
     pub(crate) cache: Cache,
-    /// Whose API server it is.
-    pub(crate) version: Part,
+    pub(crate) version: Release,
+    pub(crate) layout: Layout,
 }
 
 /// What a control plane is made of.
@@ -59,18 +58,12 @@ pub enum ControlProgram {
     ApiServer,
     /// What agents in pods believe to be the API server.
     Proxy,
-    /// Makes pods of Deployments and gives nodes their ranges.
-    Controllers,
-    /// Gives pods their nodes.
-    Scheduler,
 }
 
 impl Control {
-    /// Makes its place on the wire, and its files.
-    pub(crate) fn prepare(&self, layout: Layout, authority: &Authority) -> Result<()> {
-        wire::plug(&self.lab, PLACE, INDEX, layout)?;
-        let (netns, link) = (wire::open(&self.lab.netns(PLACE))?, wire::INTERFACE.parse()?);
-        Rtnl::open_in(netns.as_fd())?.add_address(&link, address(PROXY_INDEX)?)?;
+    /// Creates the machine and the certificates for an API server without kubeadm.
+    pub(crate) fn prepare(&self, authority: &Authority) -> Result<()> {
+        wire::plug(&self.lab, PLACE, INDEX, self.layout)?;
         let folder = self.folder();
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let names = [
@@ -86,23 +79,26 @@ impl Control {
         let server = Subject { user: "kube-apiserver", group: None, serves_at: &names };
         authority.issue(&folder, "server", server)?;
         pki::write_token_keys(&folder)?;
-        let url = self.url()?;
-        for (file, user, group) in [
-            ("admin", "admin", Some("system:masters")),
-            ("controllers", "system:kube-controller-manager", None),
-            ("scheduler", "system:kube-scheduler", None),
-        ] {
-            authority.admit(&folder, file, Subject { user, group, serves_at: &[] }, &url)?;
-        }
+        let admin = Subject { user: "admin", group: Some("system:masters"), serves_at: &[] };
+        authority.admit(
+            &folder,
+            "admin",
+            admin,
+            &format!("https://{}", SocketAddr::new(self.server()?, PORT)),
+        )?;
         let users = TOKENS.map(|token| format!("{token},lab-agent,1,\"system:masters\"\n"));
-        fs::write(folder.join("tokens.csv"), users.concat())?;
+        Ok(fs::write(folder.join("tokens.csv"), users.concat())?)
+    }
+
+    /// Writes the policy by which the API server logs the agents' requests.
+    pub(crate) fn write_audit_policy(&self) -> Result<()> {
         let audit = json!({
             "apiVersion": "audit.k8s.io/v1",
             "kind": "Policy",
             "omitStages": ["RequestReceived"],
             "rules": [{"level": "Metadata", "userGroups": [ACCOUNTS]}, {"level": "None"}],
         });
-        Ok(fs::write(folder.join("audit.json"), audit.to_string())?)
+        Ok(fs::write(self.folder().join("audit.json"), audit.to_string())?)
     }
 
     /// Its files: certificates, logs, the data of etcd, and `audit.log` with the requests of agents in pods.
@@ -115,7 +111,7 @@ impl Control {
     /// # Errors
     /// Never with the wire that labs have.
     pub fn server(&self) -> Result<IpAddr> {
-        Ok(address(INDEX)?.address())
+        Ok(self.layout.node_address(INDEX)?.address())
     }
 
     /// The address of the proxy before it, at which pods find the API.
@@ -123,11 +119,13 @@ impl Control {
     /// # Errors
     /// As [`Control::server`].
     pub fn proxy(&self) -> Result<IpAddr> {
-        Ok(address(PROXY_INDEX)?.address())
+        Ok(self.layout.node_address(PROXY_INDEX)?.address())
     }
 
-    pub(crate) fn url(&self) -> Result<String> {
-        Ok(format!("https://{}:{PORT}", self.server()?))
+    /// Creates the proxy's machine, and starts the proxy.
+    pub(crate) fn start_proxy(&self) -> Result<()> {
+        wire::plug(&self.lab, PROXY_PLACE, PROXY_INDEX, self.layout)?;
+        self.start(ControlProgram::Proxy)
     }
 
     /// Starts one program. It is not waited for.
@@ -173,93 +171,83 @@ impl Control {
 
     /// `kubectl …` as the cluster's administrator, past the proxy.
     pub fn kubectl(&self, arguments: &[&str]) -> Command {
-        // Not by its own name: while another thread starts a program, a file that was just written may count as open.
+        self.script("kubectl", arguments)
+    }
+
+    /// Returns `helm …` as the cluster's administrator.
+    pub fn helm(&self, arguments: &[&str]) -> Command {
+        self.script("helm", arguments)
+    }
+
+    fn script(&self, name: &str, arguments: &[&str]) -> Command {
+        // Executing a file that was just written fails with ETXTBSY while another thread starts a program.
         let mut command = Command::new("sh");
-        command.arg(self.lab.directory().join("kubectl")).args(arguments);
+        command.arg(self.lab.directory().join(name)).args(arguments);
         command
     }
 
-    /// Writes the script `kubectl`, which people use as well, and makes `tartan` its plugin.
-    pub(crate) fn write_script(&self) -> Result<()> {
-        let (folder, place) = (self.folder(), self.lab.netns(PLACE));
+    /// Writes the scripts `kubectl` and `helm`, and makes `tartan` a plugin of kubectl.
+    pub(crate) fn write_scripts(&self) -> Result<()> {
+        let (folder, place) = (self.folder(), self.lab.netns(WIRE));
         let plugins = folder.join("bin");
         fs::create_dir_all(&plugins)?;
         symlink(crate::programs()?.join("tartan"), plugins.join("kubectl-tartan"))?;
-        let text = format!(
-            "#!/bin/sh\nexport HOME='{folder}' KUBECONFIG='{folder}/admin.conf' PATH='{plugins}:{runtimes}':\"$PATH\"\n\
-             exec nsenter --net=/run/netns/{place} kubectl \"$@\"\n",
-            folder = folder.display(),
-            plugins = plugins.display(),
-            runtimes = self.cache.file(Part::Runtimes, "").display(),
-        );
-        let script = self.lab.directory().join("kubectl");
-        fs::write(&script, text).with_context(|| format!("cannot write {}", script.display()))?;
-        Ok(fs::set_permissions(script, fs::Permissions::from_mode(0o755))?)
+        for name in ["kubectl", "helm"] {
+            let text = format!(
+                "#!/bin/sh\nexport HOME='{folder}' KUBECONFIG='{folder}/admin.conf' PATH='{plugins}:{programs}':\"$PATH\"\n\
+                 exec nsenter --net=/run/netns/{place} {name} \"$@\"\n",
+                folder = folder.display(),
+                plugins = plugins.display(),
+                programs = self.cache.program(Release::Current, "").display(),
+            );
+            let script = self.lab.directory().join(name);
+            fs::write(&script, text).with_context(|| format!("cannot write {}", script.display()))?;
+            fs::set_permissions(script, fs::Permissions::from_mode(0o755))?;
+        }
+        Ok(())
     }
 
     fn daemon(&self, program: ControlProgram) -> Daemon {
-        Daemon::new(self.lab.netns(PLACE), &self.folder(), self.name(program))
-    }
-
-    fn name(&self, program: ControlProgram) -> &'static str {
-        match program {
-            ControlProgram::Etcd => "etcd",
-            ControlProgram::ApiServer if self.version == Part::Machinery => "apiserver",
-            ControlProgram::ApiServer => "kube-apiserver",
-            ControlProgram::Proxy => "tartan-kubernetes",
-            ControlProgram::Controllers => "kube-controller-manager",
-            ControlProgram::Scheduler => "kube-scheduler",
-        }
+        let (place, name) = match program {
+            ControlProgram::Etcd => (PLACE, "etcd"),
+            ControlProgram::ApiServer => (PLACE, "kube-apiserver"),
+            ControlProgram::Proxy => (PROXY_PLACE, "tartan-kubernetes"),
+        };
+        Daemon::new(self.lab.netns(place), &self.folder(), name)
     }
 
     fn command(&self, program: ControlProgram) -> Result<Command> {
-        let (name, folder) = (self.name(program), self.folder());
+        let folder = self.folder();
         let folder = folder.to_str().context("a lab's folder is UTF-8")?;
-        let words = match program {
-            ControlProgram::Etcd => etcd(folder),
-            ControlProgram::ApiServer if self.version == Part::Machinery => self.machinery(folder)?,
-            ControlProgram::ApiServer => self.api_server(folder)?,
-            ControlProgram::Controllers => controllers(folder),
-            ControlProgram::Scheduler => scheduler(folder),
-            ControlProgram::Proxy => vec![
-                "proxy".into(),
-                format!("--listen={}:{PORT}", self.proxy()?),
-                format!("--server={}:{PORT}", self.server()?),
-                format!("--folder={folder}"),
-            ],
-        };
-        let path = match program {
-            ControlProgram::Proxy => crate::programs()?.join(name),
-            _ => self.cache.file(self.version, name),
+        let (path, words) = match program {
+            ControlProgram::Etcd => (self.cache.program(Release::Current, "etcd"), etcd(folder)),
+            ControlProgram::ApiServer => {
+                (self.cache.program(self.version, "kube-apiserver"), self.api_server(folder)?)
+            }
+            ControlProgram::Proxy => {
+                let words = vec![
+                    "proxy".into(),
+                    format!("--listen={}", SocketAddr::new(self.proxy()?, PORT)),
+                    format!("--server={}", SocketAddr::new(self.server()?, PORT)),
+                    format!("--folder={folder}"),
+                ];
+                (crate::programs()?.join("tartan-kubernetes"), words)
+            }
         };
         let mut command = Command::new(path);
         command.args(words);
         Ok(command)
     }
 
-    fn machinery(&self, folder: &str) -> Result<Vec<String>> {
-        Ok(vec![
-            format!("--bind={}", self.server()?),
-            format!("--port={PORT}"),
-            format!("--cert={folder}/server.crt"),
-            format!("--key={folder}/server.key"),
-        ])
-    }
-
     fn api_server(&self, folder: &str) -> Result<Vec<String>> {
-        let fixed = [
-            "--etcd-servers=http://127.0.0.1:2379",
-            "--service-account-issuer=https://kubernetes.default.svc",
-            "--authorization-mode=Node,RBAC",
-            "--enable-admission-plugins=NodeRestriction",
-            "--allow-privileged=true",
-            "--kubelet-preferred-address-types=InternalIP",
-            "--profiling=false",
-        ];
-        let more = [
+        Ok(vec![
+            "--etcd-servers=http://127.0.0.1:2379".into(),
+            "--service-account-issuer=https://kubernetes.default.svc".into(),
+            "--authorization-mode=Node,RBAC".into(),
+            "--profiling=false".into(),
             format!("--bind-address={}", self.server()?),
             format!("--secure-port={PORT}"),
-            // What the Service `kubernetes` leads to.
+            // The Service `kubernetes` leads to this address.
             format!("--advertise-address={}", self.proxy()?),
             format!("--service-cluster-ip-range={SERVICES}"),
             format!("--tls-cert-file={folder}/server.crt"),
@@ -268,18 +256,8 @@ impl Control {
             format!("--token-auth-file={folder}/tokens.csv"),
             format!("--service-account-key-file={folder}/accounts.pub"),
             format!("--service-account-signing-key-file={folder}/accounts.key"),
-            format!("--kubelet-certificate-authority={folder}/ca.crt"),
-            format!("--kubelet-client-certificate={folder}/admin.crt"),
-            format!("--kubelet-client-key={folder}/admin.key"),
-            format!("--audit-policy-file={folder}/audit.json"),
-            format!("--audit-log-path={folder}/audit.log"),
-        ];
-        Ok(fixed.into_iter().map(str::to_owned).chain(more).collect())
+        ])
     }
-}
-
-fn address(index: u32) -> Result<InterfaceAddress> {
-    Layout::plain(Family::Ipv4).node_address(index)
 }
 
 /// A lab is not worth waiting for the disk.
@@ -290,28 +268,5 @@ fn etcd(folder: &str) -> Vec<String> {
         "--advertise-client-urls=http://127.0.0.1:2379".into(),
         "--listen-peer-urls=http://127.0.0.1:2380".into(),
         "--unsafe-no-fsync".into(),
-    ]
-}
-
-fn controllers(folder: &str) -> Vec<String> {
-    vec![
-        format!("--kubeconfig={folder}/controllers.conf"),
-        format!("--service-account-private-key-file={folder}/accounts.key"),
-        format!("--root-ca-file={folder}/ca.crt"),
-        format!("--cluster-cidr={PODS}"),
-        format!("--service-cluster-ip-range={SERVICES}"),
-        "--allocate-node-cidrs".into(),
-        "--node-cidr-mask-size=24".into(),
-        "--use-service-account-credentials".into(),
-        "--leader-elect=false".into(),
-        "--profiling=false".into(),
-    ]
-}
-
-fn scheduler(folder: &str) -> Vec<String> {
-    vec![
-        format!("--kubeconfig={folder}/scheduler.conf"),
-        "--leader-elect=false".into(),
-        "--profiling=false".into(),
     ]
 }

@@ -1,58 +1,79 @@
-//! Control groups of containers that nobody could remove in order: a killed runtime leaves them.
+//! Control groups of nodes. Each node has its own, so that kubelets do not share the group `/kubepods`.
 
-use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tartan_netlab::process::wait_until;
 
-/// Where control groups are (cgroups(7)).
-const GROUPS: &str = "/sys/fs/cgroup";
-/// Where the runtime of a node has a folder for each container, below the node's folder.
-const CONTAINERS: &str = "containerd/io.containerd.runtime.v2.task/k8s.io";
-/// How long the processes of a group may take to vanish after they were killed.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The mount point of all hierarchies (cgroups(7)).
+const HIERARCHIES: &str = "/sys/fs/cgroup";
+/// The file in a node's directory that lists its groups.
+const LIST: &str = "groups";
+/// Maximum time until the killed processes of a group are gone.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The containers of a lab's nodes, which their groups are called after.
-pub(crate) fn containers(lab: &Path) -> BTreeSet<OsString> {
-    let nodes = fs::read_dir(lab).into_iter().flatten().flatten();
-    let containers = nodes.flat_map(|node| fs::read_dir(node.path().join(CONTAINERS)).into_iter().flatten());
-    containers.flatten().map(|container| container.file_name()).collect()
+/// Creates the groups of the node with this directory, and returns their paths.
+pub(crate) fn create(node: &Path, name: &str) -> Result<Vec<PathBuf>> {
+    let own = fs::read_to_string("/proc/self/cgroup").context("cannot read /proc/self/cgroup")?;
+    let groups: Vec<PathBuf> = parents(&own).iter().map(|parent| parent.join(name)).collect();
+    fs::write(
+        node.join(LIST),
+        groups.iter().map(|group| format!("{}\n", group.display())).collect::<String>(),
+    )?;
+    for group in &groups {
+        fs::create_dir_all(group).with_context(|| format!("cannot create {}", group.display()))?;
+        // A cpuset without processors and memory takes no process (cpuset(7)).
+        for file in ["cpuset.cpus", "cpuset.mems"] {
+            if let Ok(all) = fs::read(group.with_file_name(file)) {
+                fs::write(group.join(file), all)?;
+            }
+        }
+    }
+    Ok(groups)
 }
 
-/// Removes the groups of containers that have ended.
-pub(crate) fn remove(containers: &BTreeSet<OsString>) -> Result<()> {
-    if containers.is_empty() {
-        return Ok(());
-    }
+/// Returns the groups below which nodes get theirs. In version 1 they are the caller's own, whose limits then apply. In
+/// version 2 a group with processes cannot pass controllers on, so it is the root.
+fn parents(own: &str) -> Vec<PathBuf> {
+    let parent = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let has_controllers = !controllers.is_empty() && !controllers.starts_with("name=");
+        has_controllers.then(|| Path::new(HIERARCHIES).join(controllers).join(path))
+    };
+    let parents: Vec<PathBuf> = own.lines().filter_map(parent).collect();
+    if parents.is_empty() { vec![HIERARCHIES.into()] } else { parents }
+}
+
+/// Returns the groups of the node with this directory.
+pub(crate) fn of_node(node: &Path) -> Vec<PathBuf> {
+    fs::read_to_string(node.join(LIST)).unwrap_or_default().lines().map(PathBuf::from).collect()
+}
+
+/// Removes groups whose processes were killed.
+pub(crate) fn remove(groups: &[PathBuf]) -> Result<()> {
     let mut result = Ok(());
-    wait_until(PATIENCE, || {
-        result = remove_below(Path::new(GROUPS), containers, false);
+    wait_until(REMOVE_TIMEOUT, || {
+        result = groups.iter().try_for_each(|group| match remove_tree(group) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            other => other.with_context(|| format!("cannot remove the control group {}", group.display())),
+        });
         result.is_ok()
     });
-    result.context("cannot remove the control groups of containers")
+    result
 }
 
-/// Groups are removed from the innermost one on. Their files go with them.
-fn remove_below(folder: &Path, containers: &BTreeSet<OsString>, is_of_container: bool) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+/// The files of a group disappear with its directory, and cannot be removed on their own.
+fn remove_tree(group: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(group)? {
         let entry = entry?;
-        if !entry.file_type()?.is_dir() {
-            continue;
-        }
-        let is_of_container = is_of_container || containers.contains(&entry.file_name());
-        match remove_below(&entry.path(), containers, is_of_container) {
-            Ok(()) if is_of_container => fs::remove_dir(entry.path())?,
-            // Others come and go meanwhile.
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
+        if entry.file_type()?.is_dir() {
+            remove_tree(&entry.path())?;
         }
     }
-    Ok(())
+    fs::remove_dir(group)
 }
 
 #[cfg(test)]
@@ -60,16 +81,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_groups_of_known_containers_go() {
+    fn nodes_stay_below_the_callers_groups_in_version_1() {
+        let own = "3:name=systemd:/a\n2:memory:/job\n1:cpu,cpuacct:/\n0::/a\n";
+        let expected = ["/sys/fs/cgroup/memory/job", "/sys/fs/cgroup/cpu,cpuacct"].map(PathBuf::from);
+        assert_eq!(parents(own), expected);
+        assert_eq!(parents("0::/user.slice\n"), [PathBuf::from(HIERARCHIES)]);
+    }
+
+    #[test]
+    fn only_the_listed_groups_are_removed() {
         let folder = tempfile::tempdir().unwrap();
-        for group in ["memory/session/c1/inner", "memory/session/other", "cpu/c1"] {
-            fs::create_dir_all(folder.path().join(group)).unwrap();
+        let [node, other, gone] = ["node", "other", "gone"].map(|name| folder.path().join(name));
+        for group in [node.join("kubepods/pod"), other.clone()] {
+            fs::create_dir_all(group).unwrap();
         }
-        fs::create_dir_all(folder.path().join("n1").join(CONTAINERS).join("c1")).unwrap();
-        let containers = containers(folder.path());
-        assert_eq!(containers, BTreeSet::from(["c1".into()]));
-        remove_below(&folder.path().join("memory"), &containers, false).unwrap();
-        assert!(folder.path().join("memory/session/other").exists());
-        assert!(!folder.path().join("memory/session/c1").exists() && folder.path().join("cpu/c1").exists());
+        remove(&[gone, node.clone()]).unwrap();
+        assert!(other.exists() && !node.exists());
     }
 }

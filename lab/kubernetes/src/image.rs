@@ -1,56 +1,111 @@
-//! The image of plain pods, and of what holds a pod's namespaces: busybox, which waits until it is ended.
+//! Builds container images from files of this machine, because nodes cannot reach a registry.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use serde_json::json;
-use tartan_vm::quiet;
+use tempfile::TempDir;
 
-/// Its name. No registry has it, so pods need `imagePullPolicy: Never`.
+use crate::command::run;
+
+/// The registry in the names of all these images.
+pub(crate) const REGISTRY: &str = "tartan.test";
+/// An image with busybox that waits until it is stopped. It is the sandbox image, too.
 pub const PLAIN: &str = "tartan.test/plain:1";
-/// Ends at once when it is asked to: the first process of a container has no default for SIGTERM (pid_namespaces(7)).
-const WAIT: &str = "trap 'exit 0' TERM; while :; do sleep 3600 & wait $!; done";
+/// kubeadm expects kube-proxy here.
+const PROGRAMS: &str = "usr/local/bin";
 
-/// Packs a static busybox as `docker save` does.
-///
-/// # Errors
-/// When `tar` or `sha256sum` fail.
-pub(crate) fn pack(busybox: &Path, to: &Path) -> Result<()> {
-    let place = tempfile::tempdir()?;
-    let place = place.path();
-    let root = place.join("root");
-    for folder in ["bin", "tmp", "etc"] {
-        fs::create_dir_all(root.join(folder))?;
-    }
-    fs::copy(busybox, root.join("bin/busybox")).context("cannot copy busybox")?;
-    for applet in quiet(busybox, &[OsStr::new("--list")], place)?.lines().filter(|name| *name != "busybox") {
-        symlink("busybox", root.join("bin").join(applet))?;
-    }
-    let tar = |arguments: &[&str]| {
-        let fixed = ["--owner=0", "--group=0", "--mtime=@0", "--sort=name", "-cf"];
-        quiet("tar", &fixed.iter().chain(arguments).map(OsStr::new).collect::<Vec<_>>(), place)
-    };
-    tar(&["layer.tar", "-C", "root", "."])?;
-    let sum = quiet("sha256sum", &[OsStr::new("layer.tar")], place)?;
-    let layer = sum.split_whitespace().next().context("sha256sum says nothing")?;
-    let config = json!({
-        "architecture": architecture(),
-        "os": "linux",
-        "config": {"Entrypoint": ["/bin/sh", "-c", WAIT], "Env": ["PATH=/bin"]},
-        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
-    });
-    fs::write(place.join("config.json"), config.to_string())?;
-    let manifest = json!([{"Config": "config.json", "RepoTags": [PLAIN], "Layers": ["layer.tar"]}]);
-    fs::write(place.join("manifest.json"), manifest.to_string())?;
-    tar(&["image.tar", "manifest.json", "config.json", "layer.tar"])?;
-    fs::copy(place.join("image.tar"), to).with_context(|| format!("cannot write {}", to.display()))?;
-    Ok(())
+/// An image with one layer that is being assembled.
+pub(crate) struct Image {
+    name: String,
+    work: TempDir,
 }
 
-/// This machine's architecture by Go's name.
+impl Image {
+    /// Starts an image that has only the C library and its loader. `ldd` overlooks that some Go programs need them.
+    pub(crate) fn new(parent: &Path, name: &str) -> Result<Image> {
+        let image = Image { name: name.into(), work: tempfile::tempdir_in(parent)? };
+        for directory in [PROGRAMS, "tmp", "etc"] {
+            fs::create_dir_all(image.root().join(directory))?;
+        }
+        symlink(PROGRAMS, image.root().join("bin"))?;
+        image.add_libraries(Path::new("/bin/true"))?;
+        Ok(image)
+    }
+
+    /// Adds a program to the image's `PATH`, with the libraries that it needs.
+    pub(crate) fn add_program(&self, program: &Path) -> Result<()> {
+        self.copy(program, &Path::new(PROGRAMS).join(program.file_name().context("no file name")?))?;
+        self.add_libraries(program)
+    }
+
+    /// Adds a library that a program loads while it runs, with the libraries that it needs.
+    pub(crate) fn add_module(&self, module: &Path) -> Result<()> {
+        self.add_file(module)?;
+        self.add_libraries(module)
+    }
+
+    /// Adds a file at the path that it has on this machine.
+    fn add_file(&self, file: &Path) -> Result<()> {
+        self.copy(file, file.strip_prefix("/")?)
+    }
+
+    /// Adds another name for a program.
+    pub(crate) fn link(&self, name: &str, program: &str) -> Result<()> {
+        Ok(symlink(program, self.root().join(PROGRAMS).join(name))?)
+    }
+
+    /// Writes the image in the format of `docker save`.
+    pub(crate) fn save(self, entrypoint: &[&str], archive: &Path) -> Result<()> {
+        let work = self.work.path();
+        let tar = |archive: &Path, names: &[&str]| {
+            let mut command = Command::new("tar");
+            command.current_dir(work).args(["--owner=0", "--group=0", "--create", "--file"]);
+            run(command.arg(archive).args(names))
+        };
+        tar(Path::new("layer.tar"), &["--directory=root", "."])?;
+        let sum = run(Command::new("sha256sum").arg(work.join("layer.tar")))?;
+        let layer = sum.split_whitespace().next().context("sha256sum printed nothing")?;
+        let config = json!({
+            "architecture": architecture(),
+            "os": "linux",
+            "config": {"Entrypoint": entrypoint, "Env": [format!("PATH=/{PROGRAMS}")]},
+            "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
+        });
+        fs::write(work.join("config.json"), config.to_string())?;
+        let manifest = json!([{"Config": "config.json", "RepoTags": [self.name], "Layers": ["layer.tar"]}]);
+        fs::write(work.join("manifest.json"), manifest.to_string())?;
+        tar(archive, &["manifest.json", "config.json", "layer.tar"]).map(drop)
+    }
+
+    fn add_libraries(&self, program: &Path) -> Result<()> {
+        // `ldd` fails for a static program.
+        let listed = run(Command::new("ldd").arg(program)).unwrap_or_default();
+        for line in listed.lines() {
+            match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+                [loader, ..] if loader.starts_with('/') => self.add_file(Path::new(loader))?,
+                [name, "=>", path, ..] => self.copy(Path::new(path), &Path::new("usr/lib").join(name))?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn copy(&self, from: &Path, to: &Path) -> Result<()> {
+        let to = self.root().join(to);
+        fs::create_dir_all(to.parent().context("no directory")?)?;
+        fs::copy(from, to).map(drop).with_context(|| format!("cannot copy {}", from.display()))
+    }
+
+    fn root(&self) -> PathBuf {
+        self.work.path().join("root")
+    }
+}
+
+/// Returns Go's name for this machine's architecture.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

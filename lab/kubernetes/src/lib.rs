@@ -1,20 +1,20 @@
 //! Kubernetes on one machine: a control plane and nodes in namespaces, real kubelets and container runtimes.
 //!
-//! [`Cluster`] is what `cargo xtask kubernetes up` brings up, and what tests share. [`Agents`] are without kubelets, on any version of
-//! the API server. Both have a proxy before it that makes it slow, wrong or silent ([`proxy`]). A [`Node`] with a container runtime
-//! ([`Cri`]) can be had by itself. [`Cache`] has the programs.
+//! [`Cluster`] is a kubeadm cluster, which `cargo xtask kubernetes up` starts and tests share. [`Agents`] run without kubelets, on the
+//! current or the oldest API server. Both reach the API through a [`proxy`] that can make it slow, wrong or silent. A [`Node`] with a
+//! container runtime ([`Cri`]) can also run on its own. [`Cache`] has the programs.
 
 mod agents;
-pub mod build;
 mod cache;
 mod cluster;
 mod command;
 mod control;
 pub mod cri;
 mod daemon;
+pub mod fetch;
 mod groups;
 mod image;
-mod kubelet;
+mod kubeadm;
 mod node;
 mod pki;
 pub mod proxy;
@@ -24,13 +24,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 
 pub use agents::{Agents, Setup};
-pub use cache::{Cache, Containerd, Part};
+pub use cache::{Cache, Release};
 pub use cluster::{Cluster, NAMESPACE, RunningPod};
 pub use command::{feed, run};
-pub use control::{Control, ControlProgram, PODS, TOKENS};
+pub use control::{Control, ControlProgram, TOKENS};
 pub use cri::Cri;
 pub use image::PLAIN;
-pub use kubelet::NodeProgram;
+pub use kubeadm::{Families, Options, PODS, ProxyMode};
 pub use node::{Node, WORKSPACE};
 
 /// The folder of the workspace's programs: that of this one, or above it if this is a test.

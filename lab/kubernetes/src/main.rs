@@ -5,22 +5,21 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, value_parser};
 use tartan_kubernetes::proxy::{Faults, Lists, Proxy, Refusal};
-use tartan_kubernetes::{Cache, Cluster, PLAIN, Part, build, proxy};
+use tartan_kubernetes::{Cache, Cluster, Options, PLAIN, fetch, proxy};
 use tartan_netlab::error::{Usage, exit_code};
 use tartan_netlab::names::LabName;
 
 const EXAMPLES: &str = "\
 Examples:
-  tartan-kubernetes build
-  tartan-kubernetes up --preset calico
+  tartan-kubernetes up --family dual --proxy nftables --preset calico
   tartan-kubernetes fault --refuse 500
   tartan-kubernetes fault                   all is well again
   tartan-kubernetes down";
 
-/// Run Kubernetes in namespaces of this machine: a control plane, and two nodes with real kubelets and containerd
+/// Run Kubernetes in namespaces of this machine: a kubeadm cluster with a control plane node and two workers
 #[derive(Parser)]
 #[command(name = "tartan-kubernetes", after_help = EXAMPLES)]
 struct Cli {
@@ -30,10 +29,9 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Build what the cache lacks, from Debian's packages; takes about 20 minutes on two cores
-    Build,
-    /// Say what the cache lacks for a cluster; exit code 1 if it lacks something
-    Check,
+    /// Download the programs that the cache lacks; exit code 2 if micromamba is missing
+    #[command(alias = "build")]
+    Fetch,
     /// Bring up a cluster with Tartan on it
     Up {
         /// The cluster's name
@@ -42,6 +40,8 @@ enum Verb {
         /// Leave its nodes without a network
         #[arg(long)]
         bare: bool,
+        #[command(flatten)]
+        options: Options,
         /// Flags for `tartan manifest`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
         manifest: Vec<String>,
@@ -116,12 +116,8 @@ fn main() -> ExitCode {
 
 fn run(verb: Verb) -> Result<()> {
     match verb {
-        Verb::Build => build::fill(&Cache::of_user()?),
-        Verb::Check => match Cache::of_user()?.lacks(&[Part::Runtimes, Part::Kubernetes]) {
-            Some(why) => bail!(why),
-            None => Ok(()),
-        },
-        Verb::Up { name, bare, manifest } => up(&name, bare, &manifest),
+        Verb::Fetch => fetch::fill(&Cache::of_user()?),
+        Verb::Up { name, bare, options, manifest } => up(&name, bare, options, &manifest),
         Verb::Down { name } => {
             let was_up = Cluster::down(&name)?;
             println!("{name} {}", if was_up { "is down" } else { "was not up" });
@@ -136,11 +132,13 @@ fn run(verb: Verb) -> Result<()> {
     }
 }
 
-fn up(name: &LabName, bare: bool, flags: &[String]) -> Result<()> {
+fn up(name: &LabName, bare: bool, options: Options, flags: &[String]) -> Result<()> {
     let begin = Instant::now();
     let step = |what: &str| println!("{:>4.0} s: {what}", begin.elapsed().as_secs_f64());
-    step("starting the control plane and two nodes");
-    let cluster = Cluster::up(name, &Cache::of_user()?)?;
+    let cache = Cache::of_user()?;
+    fetch::fill(&cache)?;
+    step("starting the control plane and two workers");
+    let cluster = Cluster::up(name, &cache, options)?;
     if bare {
         step("up; the nodes wait for a network");
     } else {

@@ -1,6 +1,6 @@
-//! A node: a machine made of namespaces, with a container runtime, and a kubelet if it belongs to a cluster.
+//! A node: a machine made of namespaces, with containerd, and with a kubelet once it belongs to a cluster.
 //!
-//! It has its own processes, mounts and network. Its folders are in memory, so that nothing of it outlives it.
+//! It has its own processes, mounts, control groups and network. Its disk is in memory, and survives a reboot.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,15 +18,19 @@ use tartan_kernel::netns;
 use tartan_netlab::names::LabName;
 use tartan_netlab::process::is_in;
 use tartan_netlab::programs::spawn_in;
-use tartan_netlab::wire;
+use tartan_netlab::wire::{self, Layout};
 
-use crate::cache::{Cache, Containerd, Part};
+use crate::cache::{Cache, Release};
 use crate::command::run;
 use crate::cri::Cri;
 use crate::daemon::Daemon;
-use crate::image;
+use crate::groups;
+use crate::image::PLAIN;
 
 const START: &str = include_str!("../node/start.sh");
+/// Moves the shell into the control groups in `$0`, and then runs its arguments.
+const IN_GROUPS: &str = r#"for group in $0; do echo 0 >"$group/cgroup.procs"; done; exec "$@""#;
+const PATH: &str = "/run/cache/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Where a node has the programs of this workspace.
 pub const WORKSPACE: &str = "/run/workspace";
 /// How long a runtime may take to answer.
@@ -35,16 +39,20 @@ const ANSWER: Duration = Duration::from_secs(30);
 /// A node, whether it runs or not.
 #[derive(Debug, Clone)]
 pub struct Node {
-    pub(crate) lab: LabName,
-    pub(crate) cache: Cache,
-    pub(crate) name: String,
-    pub(crate) runtime: Containerd,
+    lab: LabName,
+    cache: Cache,
+    name: String,
+    index: u32,
 }
 
 impl Node {
-    /// A node by its name, whose network namespace a lab has made.
-    pub fn new(lab: &LabName, cache: &Cache, name: &str, runtime: Containerd) -> Node {
-        Node { lab: lab.clone(), cache: cache.clone(), name: name.into(), runtime }
+    /// Returns the node with this name, and this index on the lab's wire.
+    pub fn new(lab: &LabName, cache: &Cache, name: &str, index: u32) -> Node {
+        Node { lab: lab.clone(), cache: cache.clone(), name: name.into(), index }
+    }
+
+    pub(crate) fn index(&self) -> u32 {
+        self.index
     }
 
     /// Its name.
@@ -70,17 +78,35 @@ impl Node {
         Ok(PathBuf::from(format!("/proc/{}/root{path}", self.first_process()?)))
     }
 
-    /// Starts the machine, without any program.
+    /// Connects the node to the wire, starts it, and waits until containerd answers.
     ///
     /// # Errors
-    /// When the kernel refuses; needs root.
-    pub fn boot(&self) -> Result<()> {
+    /// Fails without root, or if containerd does not start.
+    pub fn boot(&self, layout: Layout) -> Result<()> {
+        wire::plug(&self.lab, &self.name, self.index, layout)?;
         let folder = self.folder();
-        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc", "--"]);
-        command.args(["sh", "-c", START, "sh"]).arg(&folder).arg(&self.name);
-        command.arg(self.cache.folder()).arg(crate::programs()?).current_dir("/").process_group(0);
+        let disk = folder.join("disk");
+        if !disk.exists() {
+            fs::create_dir_all(&disk).with_context(|| format!("cannot create {}", disk.display()))?;
+            run(Command::new("mount").args(["-t", "tmpfs", "-o", "mode=755", "tmpfs"]).arg(&disk))?;
+            self.configure_runtime("/opt/cni/bin", "/etc/cni/net.d")?;
+        }
+        let groups = groups::create(&folder, &self.lab.netns(&self.name))?;
+        let groups: Vec<_> = groups.iter().map(|group| group.to_string_lossy()).collect();
+        let mut command = Command::new("sh");
+        command.args([
+            "-ec",
+            IN_GROUPS,
+            &groups.join(" "),
+            "unshare",
+            "--cgroup",
+            "--mount",
+            "--uts",
+            "--ipc",
+        ]);
+        command.args(["--pid", "--fork", "--kill-child", "--mount-proc", "--", "sh", "-c", START, "sh"]);
+        command.arg(&folder).arg(&self.name).arg(self.cache.directory(Release::Current));
+        command.arg(crate::programs()?).env_clear().env("PATH", PATH).current_dir("/").process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         command.stderr(File::create(folder.join("machine.log"))?);
         let mut unshare = spawn_in(netns::open(&self.netns())?.as_fd(), &mut command)?;
@@ -94,32 +120,63 @@ impl Node {
         }
         let id = unshare.id();
         let first = fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
-        Ok(fs::write(folder.join("first.pid"), first.trim())?)
+        fs::write(folder.join("first.pid"), first.trim())?;
+        self.wait_for_runtime()
     }
 
-    /// Starts the container runtime, and waits until it answers.
+    /// Cuts the node's power: its processes and its network are gone, and its disk stays.
     ///
     /// # Errors
-    /// When it does not in time.
-    pub fn start_runtime(&self) -> Result<()> {
-        let daemon = self.daemon("containerd");
-        fs::write(self.folder().join("containerd.toml"), self.runtime_config())?;
-        // It brings up `lo` by this plugin, which machines have from the package `kubernetes-cni`.
-        let loopback = self.file("/opt/cni/bin/loopback")?;
-        if !loopback.exists() {
-            let plugins = self.cache.file(Part::Runtimes, "plugins");
-            fs::copy(plugins.join("loopback"), &loopback).context("cannot install the plugin loopback")?;
-        }
-        daemon.start(&mut self.command(&["containerd", "--config", "/run/node/containerd.toml"])?)?;
-        daemon.wait("containerd answers", ANSWER, || self.cri().and_then(|cri| cri.status()).is_ok())
+    /// Fails if the node does not run.
+    pub fn halt(&self, layout: Layout) -> Result<()> {
+        kill(self.first_process()?, Signal::SIGKILL)?;
+        groups::remove(&groups::of_node(&self.folder()))?;
+        wire::unplug(&self.lab, self.index, layout)?;
+        Ok(netns::remove(&self.lab.netns(&self.name)).map(drop)?)
     }
 
-    /// Ends the container runtime; containers go on.
+    /// Sets the directories in which containerd looks for CNI plugins and their configuration, from its next start on.
     ///
     /// # Errors
-    /// When it is still there after that.
-    pub fn end_runtime(&self, signal: Signal) -> Result<()> {
-        self.daemon("containerd").end(signal)
+    /// Fails if the file cannot be written.
+    pub fn configure_runtime(&self, plugins: &str, config: &str) -> Result<()> {
+        // Lowering `oom_score_adj` would take more privileges than a lab inside a container has.
+        let text = format!(
+            r#"version = 3
+[plugins."io.containerd.cri.v1.images".pinned_images]
+sandbox = "{PLAIN}"
+[plugins."io.containerd.cri.v1.runtime"]
+disable_apparmor = true
+disable_hugetlb_controller = true
+restrict_oom_score_adj = true
+[plugins."io.containerd.cri.v1.runtime".cni]
+bin_dirs = ["{plugins}"]
+conf_dir = "{config}"
+"#
+        );
+        Ok(fs::write(self.folder().join("containerd.toml"), text)?)
+    }
+
+    /// Kills `containerd` or `kubelet`, which the node then starts again, and waits until containerd answers. Containers keep running.
+    ///
+    /// # Errors
+    /// Fails if the program does not end, or containerd does not come back.
+    pub fn restart(&self, program: &str) -> Result<()> {
+        self.daemon(program).end(Signal::SIGKILL)?;
+        self.wait_for_runtime()
+    }
+
+    fn wait_for_runtime(&self) -> Result<()> {
+        let answers = || self.cri().and_then(|cri| cri.status()).is_ok();
+        self.daemon("containerd").wait("containerd answers", ANSWER, answers)
+    }
+
+    /// Runs a shell script on the node, and returns its output.
+    ///
+    /// # Errors
+    /// Fails if a command of the script fails.
+    pub fn shell(&self, script: &str) -> Result<String> {
+        run(&mut self.command(&["sh", "-ec", script])?)
     }
 
     /// Starts another program that runs for long, by its path on the node. Its log is in the node's folder.
@@ -148,7 +205,7 @@ impl Node {
     /// # Errors
     /// When it cannot be reached.
     pub fn cri(&self) -> Result<Cri> {
-        Cri::connect(&self.folder().join("containerd.sock"))
+        Cri::connect(&self.file("/run/containerd/containerd.sock")?)
     }
 
     /// Gives the runtime the images of an archive.
@@ -157,7 +214,7 @@ impl Node {
     /// When the archive cannot be read.
     pub fn import(&self, archive: &Path) -> Result<()> {
         let file = File::open(archive).with_context(|| format!("cannot open {}", archive.display()))?;
-        let mut import = self.ctr(&["images", "import", "-"])?;
+        let mut import = self.ctr(&["images", "import", "--local", "-"])?;
         let output = import.stdin(file).stderr(Stdio::piped()).output()?;
         if !output.status.success() {
             let errors = String::from_utf8_lossy(&output.stderr);
@@ -191,7 +248,7 @@ impl Node {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.first_process()?.to_string(), "--mount", "--uts", "--net", "--pid"]);
         command.args(["--wdns=/", "--"]).args(words);
-        command.env_clear().env("HOME", "/root").env("PATH", self.search_path());
+        command.env_clear().env("HOME", "/root").env("PATH", PATH);
         Ok(command)
     }
 
@@ -203,7 +260,7 @@ impl Node {
         self.file(&format!("/proc/{pid}/ns/net"))
     }
 
-    pub(crate) fn daemon(&self, name: &str) -> Daemon {
+    fn daemon(&self, name: &str) -> Daemon {
         Daemon::new(self.lab.netns(&self.name), &self.folder(), name)
     }
 
@@ -215,49 +272,6 @@ impl Node {
     }
 
     fn ctr(&self, arguments: &[&str]) -> Result<Command> {
-        let fixed = ["ctr", "--address", "/run/node/containerd.sock", "--namespace", "k8s.io"];
-        self.command(&[&fixed, arguments].concat())
-    }
-
-    fn search_path(&self) -> String {
-        let runtime = self.program(Part::Runtimes, self.runtime.folder());
-        let [runtimes, kubernetes] = [Part::Runtimes, Part::Kubernetes].map(|part| self.program(part, ""));
-        format!("{runtime}:{runtimes}:{kubernetes}:/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin")
-    }
-
-    /// Where the node sees a file of the cache.
-    fn program(&self, part: Part, name: &str) -> String {
-        let path = self.cache.file(part, name);
-        format!("/run/cache/{}", path.strip_prefix(self.cache.folder()).unwrap_or(&path).display())
-    }
-
-    /// Containers stay in the control groups that the lab was started in, and cannot be more likely to be killed than it: both
-    /// would take more rights than a lab inside a container has.
-    fn runtime_config(&self) -> String {
-        let common = "disable_cgroup = true\ndisable_apparmor = true\nrestrict_oom_score_adj = true\n";
-        let runc = "runtime_type = \"io.containerd.runc.v2\"";
-        let binary = format!("BinaryName = \"{}\"", self.program(Part::Runtimes, "runc"));
-        let places = "root = \"/var/lib/containerd\"\nstate = \"/run/containerd\"\n\
-                      [grpc]\naddress = \"/run/node/containerd.sock\"\n";
-        let pause = image::PLAIN;
-        match self.runtime {
-            Containerd::One => {
-                let cri = "plugins.\"io.containerd.grpc.v1.cri\"";
-                format!(
-                    "version = 2\n{places}[{cri}]\nsandbox_image = \"{pause}\"\n{common}\
-                     [{cri}.containerd.runtimes.runc]\n{runc}\n[{cri}.containerd.runtimes.runc.options]\n{binary}\n\
-                     [{cri}.cni]\nbin_dir = \"/opt/cni/bin\"\nconf_dir = \"/etc/cni/net.d\"\n"
-                )
-            }
-            Containerd::Two => {
-                let cri = "plugins.\"io.containerd.cri.v1.runtime\"";
-                format!(
-                    "version = 3\n{places}[plugins.\"io.containerd.cri.v1.images\".pinned_images]\nsandbox = \"{pause}\"\n\
-                     [{cri}]\n{common}\
-                     [{cri}.containerd.runtimes.runc]\n{runc}\n[{cri}.containerd.runtimes.runc.options]\n{binary}\n\
-                     [{cri}.cni]\nbin_dirs = [\"/opt/cni/bin\"]\nconf_dir = \"/etc/cni/net.d\"\n"
-                )
-            }
-        }
+        self.command(&[&["ctr", "--namespace", "k8s.io"], arguments].concat())
     }
 }

@@ -1,4 +1,4 @@
-//! The newest containerd on one node, without Kubernetes: it asks the plugin for its status, too.
+//! containerd on one node, without Kubernetes: it asks the plugin for its status, too.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -19,7 +19,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tartan_kubernetes::cri::{Details, NewPod};
-use tartan_kubernetes::{Cache, Cluster, Containerd, Node, Part, RunningPod, WORKSPACE, feed, run};
+use tartan_kubernetes::{Cache, Cluster, Node, RunningPod, WORKSPACE, feed, run};
 use tartan_model::Family;
 use tartan_netlab::names::LabName;
 use tartan_netlab::wire::{self, Layout};
@@ -43,14 +43,12 @@ struct Host {
 impl Host {
     fn up(cache: &Cache) -> Host {
         let lab: LabName = format!("runtime-{}", std::process::id()).parse().unwrap();
-        let host = Host { node: Node::new(&lab, cache, "n1", Containerd::Two), lab };
+        let host = Host { node: Node::new(&lab, cache, "n1", 0), lab };
         let layout = Layout::plain(Family::Ipv4);
         wire::create(&host.lab, layout).unwrap();
-        wire::plug(&host.lab, "n1", 0, layout).unwrap();
-        host.node.boot().unwrap();
-        host.node.start_runtime().unwrap();
-        host.node.import(&cache.file(Part::Runtimes, "plain.tar")).unwrap();
-        for folder in ["/etc/tartan", "/var/lib/tartan"] {
+        host.node.boot(layout).unwrap();
+        host.node.import(&cache.image("plain")).unwrap();
+        for folder in ["/etc/tartan", "/var/lib/tartan", "/opt/cni/bin"] {
             fs::create_dir_all(host.node.file(folder).unwrap()).unwrap();
         }
         fs::write(host.node.file("/etc/tartan/tartand.toml").unwrap(), CONFIG).unwrap();
@@ -122,8 +120,7 @@ fn make_a_pod_with_wishes(host: &Host) {
     let limits = run(&mut host.node.command(&["tc", "qdisc", "show"]).unwrap()).unwrap();
     assert!(limits.contains("rate 10Mbit"), "{limits}");
 
-    host.node.end_runtime(Signal::SIGKILL).unwrap();
-    host.node.start_runtime().unwrap();
+    host.node.restart("containerd").unwrap();
     assert!(leads_there(), "the pod goes on");
     let runtime = host.node.cri().unwrap();
     runtime.stop(&id).unwrap();
@@ -134,7 +131,7 @@ fn make_a_pod_with_wishes(host: &Host) {
 #[test]
 fn the_newest_runtime_makes_and_removes_pods() {
     let cache = Cache::of_user().unwrap();
-    if let Some(why) = cache.lacks(&[Part::Runtimes]) {
+    if let Some(why) = cache.lacks() {
         println!("SKIPPED: {why}");
         return;
     }
@@ -142,11 +139,15 @@ fn the_newest_runtime_makes_and_removes_pods() {
     let host = Host::up(&cache);
     wait_until("the network is ready", PATIENCE, || host.network().is_none());
 
-    // Without an agent the plugin says that there is no network.
+    // A kubelet would evict all pods if the runtime had no network without the agent.
     host.node.signal("tartand", Signal::SIGTERM).unwrap();
-    wait_until("the runtime hears that there is no agent", PATIENCE, || host.network().is_some());
+    let answers = || run(&mut host.command(&["status"])).is_ok();
+    wait_until("the agent has ended", PATIENCE, || {
+        host.node.shell("flock --nonblock /var/lib/tartan/tartand.lock true").is_ok()
+    });
+    assert_eq!(host.network(), None);
     host.start_agent();
-    wait_until("the network is ready again", PATIENCE, || host.network().is_none());
+    wait_until("the agent is back", PATIENCE, answers);
 
     let make = |number| {
         let runtime = host.node.cri().unwrap();

@@ -11,7 +11,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tartan_kubernetes::{Cache, Cluster, Node, PLAIN, Part, run};
+use tartan_kubernetes::{Cache, Cluster, Node, Options, PLAIN, run};
 use tartan_scenarios::figures::spread;
 use tartan_scenarios::lock;
 
@@ -26,9 +26,10 @@ struct Bench(Cluster);
 
 impl Bench {
     /// Gives a node the reference plugins.
-    fn install_reference(&self, node: &Node, cache: &Cache) {
-        for plugin in ["bridge", "host-local"] {
-            let program = cache.file(Part::Runtimes, "plugins").join(plugin);
+    fn install_reference(&self, node: &Node) {
+        node.shell("mkdir -p /opt/cni/bin /etc/cni/net.d").unwrap();
+        for plugin in ["bridge", "host-local", "loopback"] {
+            let program = format!("/usr/lib/cni/{plugin}");
             fs::copy(program, node.file(&format!("/opt/cni/bin/{plugin}")).unwrap()).unwrap();
         }
         let ipam = json!({"type": "host-local", "ranges": [[{"subnet": "10.99.0.0/16"}]]});
@@ -84,15 +85,16 @@ impl Drop for Bench {
 #[ignore = "a benchmark: cargo xtask bench"]
 fn starts() {
     let cache = Cache::of_user().unwrap();
-    if let Some(why) = cache.lacks(&[Part::Runtimes, Part::Kubernetes]) {
+    if let Some(why) = cache.lacks() {
         println!("SKIPPED: {why}");
         return;
     }
     let _lock = lock();
     let name = format!("starts-{}", std::process::id()).parse().unwrap();
-    let bench = Bench(Cluster::up(&name, &cache).unwrap_or_else(|error| panic!("{error:#}")));
+    let bench =
+        Bench(Cluster::up(&name, &cache, Options::default()).unwrap_or_else(|error| panic!("{error:#}")));
     let [node, _] = bench.0.nodes();
-    bench.install_reference(&node, &cache);
+    bench.install_reference(&node);
     let reference = bench.starts(&node);
     Bench::remove_reference(&node);
     bench.0.install(&["--preset", "canal"]).unwrap_or_else(|error| panic!("{error:#}"));

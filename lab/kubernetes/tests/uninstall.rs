@@ -19,7 +19,7 @@ use common::{PATIENCE, Shared, ask};
 /// What Tartan may have made on a node: links, rules of nftables, routes and rules of its protocol, files.
 const REMAINS: &str = "ip -o link | grep -E ': (tartan|tart6|tt[0-9a-f]{12})' ; nft list tables | grep tartan ; \
                        ip -4 route show table all proto 116 ; ip -6 route show table all proto 116 ; ip rule | grep 84[0-9][0-9]: ; \
-                       ls -d /opt/cni/bin/tartan* /etc/cni/net.d/*tartan* /sys/fs/bpf/tartan 2>/dev/null ; \
+                       ls -d /opt/cni/bin/* /etc/cni/net.d/* /sys/fs/bpf/tartan 2>/dev/null ; \
                        ls -A /var/lib/tartan /run/tartan 2>/dev/null | grep -v :$ ; true";
 /// The flags of the manifest.
 const FLAGS: [&str; 2] = ["--preset", "canal"];
@@ -36,10 +36,22 @@ fn delete_manifest(cluster: &Shared) {
     cluster.ok(&["delete", "--ignore-not-found", "--filename", file.to_str().unwrap()]);
 }
 
+/// A restart of an agent does not undo the deletion, and the command in the node's status does.
+fn create_a_deleted_network_again(cluster: &Shared) {
+    let before = cluster.network();
+    cluster.ok(&["delete", "clusternetwork", "default"]);
+    cluster.replace_agent("n1");
+    let (_, message) = cluster.condition("n1", "NoNetwork");
+    let (_, command) = message.split_once("kubectl ").unwrap();
+    cluster.ok(&command.split(' ').collect::<Vec<_>>());
+    assert_eq!(cluster.network(), before);
+    cluster.wait_until_well();
+}
+
 #[test]
 fn pods_outlive_the_manifest_and_nodes_are_clean_after_an_uninstall() {
     let Some(cluster) = Shared::find() else { return };
-    let nodes = cluster.nodes();
+    let nodes = cluster.all_nodes();
     {
         let pods = cluster.namespace("last");
         let [one, two] = <[_; 2]>::try_from(pods.pods(&["one@n1", "two@n2"])).unwrap();
@@ -51,9 +63,13 @@ fn pods_outlive_the_manifest_and_nodes_are_clean_after_an_uninstall() {
             ask(&one.netns, two.addresses[0], 80).is_some()
         });
         assert!(nodes.iter().all(|node| !remains(node).is_empty()));
+        create_a_deleted_network_again(&cluster);
     }
     // A kubelet that was killed while pods ended may take minutes to let go of them.
-    let others = ["--all-namespaces", "--field-selector=metadata.namespace!=tartan-system"];
+    let others = [
+        "--all-namespaces",
+        "--field-selector=metadata.namespace!=tartan-system,metadata.namespace!=kube-system",
+    ];
     let at_once = ["delete", "pods", "--force", "--grace-period=0", "--wait=false"];
     cluster.ok(&[&at_once[..], &others].concat());
     wait_until("the pods of all tests are gone", PATIENCE, || {

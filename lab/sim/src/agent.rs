@@ -22,6 +22,7 @@ use tartan_objects::object::parse;
 use tartand::agent::{Agent, Parts};
 use tartand::cluster::{ClusterBackend, Exit, LeaveRequest};
 use tartand::event::{Event, Inbox};
+use tartand::installation::Installation;
 use tartand::kernel::{Needs, UplinkConfig};
 use tartand::machine::Fingerprint;
 use tartand::metrics::Metrics;
@@ -135,6 +136,7 @@ impl TestAgent {
             uplink,
             labels: BTreeMap::new(),
             probes: false,
+            installation: Installation::default(),
             serves_names: false,
             journal: self.open_journal(),
             kernel: self.kernel.open(),

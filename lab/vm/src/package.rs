@@ -47,19 +47,6 @@ impl Suite {
         Ok(suite)
     }
 
-    /// Downloads the source of a package and unpacks it, with Debian's patches; says where it is.
-    ///
-    /// # Errors
-    /// When there is no such package, or `dpkg-source` is missing.
-    pub fn unpack_source(&self, package: &str, into: &Path) -> Result<PathBuf> {
-        let packages = self.sources()?;
-        let sources = packages.iter().map(|line| line.replacen("deb ", "deb-src ", 1));
-        self.update(&sources.chain(packages.iter().cloned()).collect::<Vec<_>>())?;
-        self.apt("apt-get", &["source", package], into)?;
-        let mut entries = fs::read_dir(into)?.filter_map(|entry| Some(entry.ok()?.path()));
-        entries.find(|path| path.is_dir()).context("apt-get unpacked nothing")
-    }
-
     fn update(&self, lines: &[String]) -> Result<()> {
         for place in ["lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(self.folder.join(place))?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
-use crate::{kernels, kubernetes};
+use crate::{envoy, kernels, kubernetes};
 
 /// Tests that CI runs a short time or not at all.
 pub(super) struct Row {
@@ -92,22 +92,43 @@ const ROWS: &[Row] = &[
         .of("cluster", "outage")
         .with("TARTAN_OUTAGE", "60")
         .needs(image),
-    row("told", "all stories about policies but those with endPort, by kubectl on real kubelets")
+    row("told", "all stories about NetworkPolicies, by kubectl on real kubelets")
         .of("policy", "in_kubernetes")
         .with("TARTAN_ALL_STORIES", "1")
         .needs(image),
     row("older", "Kubernetes 1.20 answers wrongly, gets kinds late, and wants new tokens: policies hold")
         .of("api", "kubernetes_1_20")
+        .needs(image)
         .timed(),
-    row("newest", "the newest API machinery answers wrongly: policies hold, and are exact 5 s afterwards")
+    row("newest", "the current API server answers wrongly: policies hold, and are exact 5 s afterwards")
         .of("api", "right_ones_are_followed")
+        .needs(image)
         .timed(),
     row("replicas", "30 pods of a Deployment start at once on real kubelets, and all reach each other")
         .of("cluster", "apps::pods_reach")
         .with("TARTAN_REPLICAS", "30")
         .needs(image),
-    row("presets", "the presets flannel and calico on real kubelets: pods reach each other and Services")
-        .of("cluster", "apps::the_other_presets")
+    row(
+        "presets",
+        "flannel, calico and weave on Kubernetes, with both modes of kube-proxy and with IPv6 only",
+    )
+    .of("installs", "presets::")
+    .needs(image),
+    row("helm", "Helm installs into an existing namespace, and upgrades change only the keys that they name")
+        .of("installs", "helm::")
+        .needs(image),
+    row(
+        "distributions",
+        "other CNI directories, no kube-proxy, a default route through NAT, and a private /run",
+    )
+    .of("installs", "distributions::")
+    .needs(image),
+    row("absence", "an agent stays away for 7 minutes: no pod is evicted, and no packet is lost")
+        .of("cluster", "absence::")
+        .with("TARTAN_ABSENCE", "420")
+        .needs(image),
+    row("sandboxes", "addresses of sandboxes that got no DEL are released, also after a reboot")
+        .of("cluster", "sandboxes")
         .needs(image),
     row("static", "static pods of a real kubelet are judged by their labels")
         .of("cluster", "static_pods")
@@ -117,7 +138,7 @@ const ROWS: &[Row] = &[
         .needs(image),
     row("proxied", "Envoy in a pod of a real kubelet asks about requests, by a policy of kubectl")
         .of("cluster", "envoy")
-        .needs(image),
+        .needs(|root| envoy::run(root).and_then(|()| image(root))),
     row("pods", "10,000 pods made and removed: nothing is left, no address given twice"),
     row("births", "10,000 pods started under policies: no packet escapes"),
     row("runtimes::compose", "services of docker-compose find each other").needs(kernels::run),

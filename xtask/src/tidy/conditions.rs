@@ -12,6 +12,8 @@ const REFERENCE: &str = "docs/reference/conditions.md";
 const ENUMS: [&str; 2] = ["core/decide/src/condition.rs", "core/paths/src/reason.rs"];
 /// Nothing outside of this folder can make a report of the agent.
 const REPORTS: &str = "apps/tartand/src/query/";
+/// `kubectl tartan` reports nodes without an agent.
+const ABSENT: &str = "apps/tartan/src/cluster/nodes.rs";
 /// The backends of a cluster add notes, which become reports.
 const NOTE: &str = "Note {";
 const BACKENDS: [&str; 2] = ["core/gossip/src/", "apps/tartand/src/cluster/"];
@@ -41,6 +43,7 @@ fn has_codes(file: &File) -> bool {
     let is_below = |folder: &str| file.path.starts_with(folder);
     ENUMS.contains(&file.path.as_str())
         || is_below(REPORTS)
+        || file.path == ABSENT
         || BACKENDS.into_iter().any(is_below) && file.text.contains(NOTE)
 }
 

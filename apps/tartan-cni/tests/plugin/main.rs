@@ -313,7 +313,9 @@ fn status_is_silent_or_says_why_not() {
     let waiting = Agent::failing(FailureCode::TryAgain, "the store was not read yet");
     let ran = Call::new("STATUS", &waiting.conf("1.1.0")).run();
     assert_eq!(ran.error(), (50, "network blue: the store was not read yet".into()));
-    assert_eq!(Call::new("STATUS", &conf("1.1.0", "/nonexistent/s")).run().error().0, 50);
+    let mut in_kubernetes = waiting.conf("1.1.0");
+    in_kubernetes["alwaysReady"] = true.into();
+    assert_eq!(Call::new("STATUS", &in_kubernetes).run().code, 0);
     assert_eq!(Call::new("STATUS", &ready.conf("1.0.0")).run().error().0, 1);
 }
 

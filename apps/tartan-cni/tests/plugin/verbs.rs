@@ -241,14 +241,13 @@ fn a_del_is_done_whatever_else_the_configuration_says() {
 }
 
 #[test]
-fn a_status_waits_for_a_restart() {
+fn status_succeeds_while_the_agent_is_down_or_silent() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("tartand.sock");
     let conf = conf("1.1.0", socket.to_str().unwrap());
-    let call = std::thread::spawn(move || Call::new("STATUS", &conf).run());
-    std::thread::sleep(Duration::from_millis(50));
-    let _agent = Agent::answering_at(added(), &socket);
-    assert_eq!(call.join().unwrap().code, 0);
+    assert_eq!(Call::new("STATUS", &conf).run().code, 0);
+    let _silent = UnixListener::bind(&socket).unwrap();
+    assert_eq!(Call::new("STATUS", &conf).run().code, 0);
 }
 
 #[test]
@@ -283,10 +282,8 @@ fn an_agent_that_stays_away_is_not_waited_for_for_ever() {
         (answer, start.elapsed())
     };
     // Each is given time for a restart, and what a runtime calls many times in a row less than an ADD.
-    let ((code, _), status) = timed("STATUS");
-    assert_eq!(code, 50);
     let ((code, msg), del) = timed("DEL");
-    assert!(status > Duration::from_millis(800) && del > Duration::from_millis(2500), "{status:?}, {del:?}");
+    assert!(del > Duration::from_millis(2500), "{del:?}");
     assert!(del < Duration::from_secs(9), "{del:?}");
     assert_eq!(code, 11);
     insta::assert_snapshot!(msg, @r#"pod team/web-0: cannot reach the agent at /nonexistent/s: No such file or directory; is tartand running? start it with `systemctl start tartand`, or see why its pod does not run: kubectl --namespace tartan-system get pods; or correct "socket" in the network configuration"#);

@@ -5,8 +5,10 @@ use std::thread;
 
 use anyhow::{Result, anyhow};
 use serde::Serialize;
+use serde_json::{Value, json};
 use tartan_api::explain::Party;
 use tartan_api::rpc::{Failure, FailureCode};
+use tartan_api::verb::Status;
 
 use crate::ask::Agent;
 use crate::kubectl::{Kubectl, text};
@@ -19,8 +21,8 @@ const AT_ONCE: usize = 16;
 pub(crate) struct Answers<T> {
     /// By node, in the order of their names.
     pub(crate) by_node: Vec<(String, T)>,
-    /// The nodes without an answer.
-    missing: Vec<String>,
+    /// Why the other nodes that should have an agent did not answer.
+    pub(crate) missing: BTreeMap<String, String>,
 }
 
 impl Kubectl {
@@ -50,20 +52,21 @@ impl Kubectl {
         self.agent(node.as_deref())
     }
 
-    /// Asks the agents of all nodes. Those that do not answer are named on standard error.
+    /// Asks the agents of all nodes that should have one.
     ///
     /// # Errors
     /// When there is no agent, or kubectl does not answer.
     pub(crate) fn ask_all<T: Send>(&self, ask: impl Fn(&Agent) -> Result<T> + Sync) -> Result<Answers<T>> {
-        let agents = self.agents()?;
-        if agents.is_empty() {
+        let (agents, absent) = self.agents_and_absent()?;
+        if agents.is_empty() && absent.is_empty() {
             // Says what to do.
             self.agent_pod(None)?;
         }
         let agents: Vec<(String, Agent)> =
             agents.into_iter().map(|agent| (agent.node.clone(), Agent::Pod(agent))).collect();
         let ask = &ask;
-        let mut answers = Answers { by_node: Vec::new(), missing: Vec::new() };
+        let missing = absent.into_iter().map(|(node, reason)| (node, format!("no agent runs: {reason}")));
+        let mut answers = Answers { by_node: Vec::new(), missing: missing.collect() };
         for some in agents.chunks(AT_ONCE) {
             let asked: Vec<Result<T>> = thread::scope(|scope| {
                 let threads = some.iter().map(|(_, agent)| scope.spawn(move || ask(agent)));
@@ -75,8 +78,9 @@ impl Kubectl {
                 match answer {
                     Ok(answer) => answers.by_node.push((node.clone(), answer)),
                     Err(error) => {
-                        say(format_args!("error: {error:#}"));
-                        answers.missing.push(node.clone());
+                        let error = format!("{error:#}");
+                        let reason = error.strip_prefix(&format!("node {node}: ")).unwrap_or(&error);
+                        answers.missing.insert(node.clone(), reason.into());
                     }
                 }
             }
@@ -104,15 +108,38 @@ impl<T: Serialize> Answers<T> {
 }
 
 impl<T> Answers<T> {
-    /// Names the nodes that did not answer.
+    /// Prints why nodes did not answer.
     ///
     /// # Errors
-    /// When there are some.
+    /// Fails if there are such nodes.
     pub(crate) fn check(&self) -> Result<()> {
+        self.missing.iter().for_each(|(node, reason)| say(format_args!("error: node {node}: {reason}")));
+        self.require_all()
+    }
+
+    /// Checks that all nodes have answered.
+    ///
+    /// # Errors
+    /// Fails with the names of the others.
+    pub(crate) fn require_all(&self) -> Result<()> {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let message = format!("no answer from {} nodes: {}", self.missing.len(), self.missing.join(", "));
+        let nodes: Vec<&str> = self.missing.keys().map(String::as_str).collect();
+        let message = format!("no answer from {} nodes: {}", nodes.len(), nodes.join(", "));
         Err(Failure { code: FailureCode::TryAgain, message }.into())
+    }
+}
+
+impl Answers<Status> {
+    /// Returns the status of every node as JSON. A node that did not answer has only the fields about its health.
+    pub(crate) fn with_missing(&self) -> BTreeMap<&String, Value> {
+        let missing = self.missing.iter().map(|(node, reason)| {
+            let condition = json!({"code": "AgentNotRunning", "message": reason, "count": 1});
+            let status =
+                json!({"node": node, "healthy": false, "reasons": [reason], "warnings": [], "conditions": [condition]});
+            (node, status)
+        });
+        self.by_node.iter().map(|(node, status)| (node, json!(status))).chain(missing).collect()
     }
 }

@@ -73,6 +73,8 @@ impl Kubectl {
     /// The pods that lose their network, by node, as far as agents answer.
     fn plan(&self, nodes: &BTreeSet<String>) -> BTreeMap<String, Vec<String>> {
         let answers = self.ask_all(|agent| agent.ask::<Vec<EndpointRow>>(&Request::Endpoints));
+        // Names the nodes whose pods are missing in the plan.
+        answers.iter().for_each(|answers| drop(answers.check()));
         let mut pods: BTreeMap<String, Vec<String>> =
             nodes.iter().map(|node| (node.clone(), Vec::new())).collect();
         for (node, rows) in answers.into_iter().flat_map(|answers| answers.by_node) {
@@ -194,11 +196,13 @@ fn cleaner(agents: &Value, node: &str, name: &str) -> Value {
     let containers = list(pod, "containers");
     let is_agent = |container: &&Value| text(container, "/name") == Some("tartand");
     let agent = containers.iter().find(is_agent).unwrap_or(&Value::Null);
-    // The plugin's folder is the installer's.
+    // Only the installer may write to the plugin's folder, and only the agent to its state.
     let mut mounts = list(agent, "volumeMounts");
     for mount in list(pod, "initContainers").iter().flat_map(|container| list(container, "volumeMounts")) {
-        if !mounts.iter().any(|known| text(known, "/mountPath") == text(&mount, "/mountPath")) {
-            mounts.push(mount);
+        match mounts.iter_mut().find(|known| text(known, "/mountPath") == text(&mount, "/mountPath")) {
+            Some(known) if mount.get("readOnly").is_none() => *known = mount,
+            Some(_) => {}
+            None => mounts.push(mount),
         }
     }
     json!({

@@ -1,10 +1,14 @@
 //! The agents of a cluster: which there are, and asking them.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, Result};
 use serde_json::Value;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 
-use super::{Kubectl, NAMESPACE, text};
+use super::absent::absent;
+use super::{Kubectl, NAMESPACE, items, text};
+use crate::output::say;
 
 /// The label of the agents' pods.
 const LABEL: &str = "app.kubernetes.io/name=tartan";
@@ -22,16 +26,36 @@ pub(crate) struct AgentPod {
 impl Kubectl {
     /// Returns the agents that run, in the order of their nodes.
     pub(crate) fn agents(&self) -> Result<Vec<AgentPod>, Failure> {
-        let pods = self.list(&["pods", "--namespace", NAMESPACE, "--selector", LABEL])?;
+        Ok(self.running(&self.agent_pods()?))
+    }
+
+    /// Returns the agents that run, and why none does on the other nodes that should have one.
+    pub(crate) fn agents_and_absent(&self) -> Result<(Vec<AgentPod>, BTreeMap<String, String>), Failure> {
+        let pods = self.agent_pods()?;
+        let list = |words: &[&str]| {
+            let warn = |failure: &Failure| {
+                say(format_args!("warning: nodes without a pod may be missing: {failure}"))
+            };
+            self.list(words).inspect_err(warn).unwrap_or_default()
+        };
+        let sets = list(&["daemonsets", "--namespace", NAMESPACE, "--selector", LABEL]);
+        let template = sets.first().and_then(|set| set.pointer("/spec/template"));
+        Ok((self.running(&pods), absent(&pods, &list(&["nodes"]), template)))
+    }
+
+    fn agent_pods(&self) -> Result<Vec<Value>, Failure> {
+        self.list(&["pods", "--namespace", NAMESPACE, "--selector", LABEL])
+    }
+
+    fn running(&self, pods: &[Value]) -> Vec<AgentPod> {
         let agent = |pod: &Value| {
-            let runs = text(pod, "/status/phase") == Some("Running") && !has_ended(pod);
             let (name, node) =
-                text(pod, "/metadata/name").zip(text(pod, "/spec/nodeName")).filter(|_| runs)?;
+                text(pod, "/metadata/name").zip(text(pod, "/spec/nodeName")).filter(|_| is_running(pod))?;
             Some(AgentPod { kubectl: self.clone(), pod: name.into(), node: node.into() })
         };
         let mut agents: Vec<AgentPod> = pods.iter().filter_map(agent).collect();
         agents.sort_by(|a, b| a.node.cmp(&b.node));
-        Ok(agents)
+        agents
     }
 
     /// Returns the pod of a node's agent, or of any.
@@ -51,13 +75,11 @@ impl Kubectl {
     }
 }
 
-/// Whether all containers of a deleted pod have ended. Its phase does not say so, and the kubelet may take minutes to remove
-/// it. A container that the kubelet has removed before it reported its end is `waiting`, not `terminated`.
-fn has_ended(pod: &Value) -> bool {
-    let containers = pod.pointer("/status/containerStatuses").and_then(Value::as_array);
-    let is_over = |container: &Value| container.pointer("/state/running").is_none();
-    let is_deleted = text(pod, "/metadata/deletionTimestamp").is_some();
-    is_deleted && containers.is_some_and(|containers| containers.iter().all(is_over))
+/// Returns true if the agent's container runs. The pod's phase stays `Running` while it crashes, and after it was deleted.
+pub(super) fn is_running(pod: &Value) -> bool {
+    let agent = items(pod, "/status/containerStatuses").find(|it| text(it, "/name") == Some("tartand"));
+    text(pod, "/status/phase") == Some("Running")
+        && agent.is_none_or(|agent| agent.pointer("/state/running").is_some())
 }
 
 impl AgentPod {
@@ -92,17 +114,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_has_ended_with_the_containers_of_its_deleted_pod() {
-        let pod = |deleted: Option<&str>, states: &[&str]| {
-            let states: Vec<Value> = states.iter().map(|state| json!({"state": {*state: {}}})).collect();
-            let status = json!({"containerStatuses": states});
-            has_ended(&json!({"metadata": {"deletionTimestamp": deleted}, "status": status}))
+    fn an_agent_runs_only_while_its_own_container_does() {
+        let runs = |phase: &str, agent: &str, metrics: &str| {
+            let container = |name: &str, state: &str| json!({"name": name, "state": {state: {}}});
+            let containers = [container("metrics", metrics), container("tartand", agent)];
+            is_running(&json!({"status": {"phase": phase, "containerStatuses": containers}}))
         };
-        let deleted = Some("2026-01-01T00:00:00Z");
-        assert!(pod(deleted, &["terminated", "terminated"]));
-        assert!(pod(deleted, &["terminated", "waiting"]));
-        assert!(!pod(deleted, &["terminated", "running"]));
-        assert!(!pod(None, &["terminated"]), "it is about to start again");
-        assert!(!has_ended(&json!({"metadata": {"deletionTimestamp": deleted}})));
+        assert!(runs("Running", "running", "waiting"));
+        assert!(!runs("Running", "terminated", "running") && !runs("Running", "waiting", "running"));
+        assert!(!runs("Pending", "waiting", "waiting"));
     }
 }

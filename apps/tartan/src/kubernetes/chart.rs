@@ -4,13 +4,15 @@
 use serde_json::{Value, json};
 use tartan_docs::assert_generated_file;
 
-use super::manifest::{FORMER_KEY, MAX_SECRET, OWN_KEYS};
 use super::schemas::schemas;
+use super::values::{FORMER_KEY, MAX_SECRET, defaults};
 
 /// Returns a schema that refuses unknown keys at any depth, without the keywords that only Kubernetes knows.
 fn closed(mut schema: Value) -> Value {
     let keywords = schema.as_object_mut().unwrap();
-    keywords.retain(|word, _| !word.starts_with("x-") && !["format", "description"].contains(&word.as_str()));
+    keywords.retain(|word, _| {
+        !word.starts_with("x-") && !["format", "description", "anyOf"].contains(&word.as_str())
+    });
     if let Some(items) = keywords.get_mut("items") {
         *items = closed(items.take());
     }
@@ -23,7 +25,10 @@ fn closed(mut schema: Value) -> Value {
 
 fn values_schema() -> Value {
     let mut network = closed(schemas()["tartan.dev/ClusterNetwork"]["properties"]["spec"].clone());
-    network["properties"]["preset"]["enum"].as_array_mut().unwrap().retain(|preset| preset != "weave");
+    network["properties"]["mtu"] =
+        json!({"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 576, "maximum": 65535}]});
+    let port = json!({"type": "integer", "minimum": 1, "maximum": 65535});
+    let directory = json!({"type": "string", "pattern": "^/"});
     json!({
         "$comment": "`cargo xtask bless` generates this file.",
         "type": "object",
@@ -33,6 +38,16 @@ fn values_schema() -> Value {
             "interface": {"type": "string"},
             "secrets": {"type": "array", "uniqueItems": true, "items": {"type": "string", "maxLength": MAX_SECRET}},
             "metrics": {"type": "boolean"},
+            "imagePullSecrets": {"type": "array", "items": {"type": ["string", "object"]}},
+            "cniBinDir": directory,
+            "cniConfDir": directory,
+            "apiServerHost": {"type": "string", "pattern": "^[-.:0-9A-Za-z]*$"},
+            "apiServerPort": port,
+            "healthPort": port,
+            "metricsPort": port,
+            "sleevePort": port,
+            "resources": {"type": "object"},
+            "tolerations": {"type": "array", "items": {"type": "object"}},
             "network": network,
             FORMER_KEY: {},
             // A chart that depends on this one passes these on.
@@ -45,7 +60,7 @@ fn values_schema() -> Value {
 #[test]
 fn the_chart_has_the_schema_of_its_values() {
     let schema = values_schema();
-    assert!(OWN_KEYS.iter().all(|key| schema["properties"].get(key).is_some()));
+    assert!(defaults().unwrap().keys().all(|key| schema["properties"].get(key).is_some()));
     let text = serde_json::to_string_pretty(&schema).unwrap() + "\n";
     assert_generated_file("deploy/chart/values.schema.json", &text);
 }

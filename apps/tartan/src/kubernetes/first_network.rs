@@ -1,23 +1,30 @@
-//! `tartan create-network`: creates the cluster's first ClusterNetwork.
+//! `tartan create-network`: creates the cluster's first ClusterNetwork, or applies changed settings of the manifest to it.
 //!
-//! `kubectl apply` refuses an object whose kind is defined in the same file, so the manifest has the network as text, and the first
-//! agent's pod creates it.
+//! `kubectl apply` refuses an object whose kind is defined in the same file, so the manifest has the network as text, and each
+//! agent's pod runs this first.
 
-use std::cell::Cell;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use serde_json::Value;
-use tartan_kube_incluster::{ApiError, ApiServer, First};
-use tartan_objects::apiserver;
-use tartan_objects::object::{self, Object, ObjectKind};
+use serde_json::{Value, json};
+use tartan_kube_incluster::{ApiError, ApiServer};
+use tartan_model::{Cidr, Pool};
+use tartan_objects::network::{ClusterNetwork, Preset, Settings};
+use tartan_objects::object::{self, Object};
 
+use super::cluster_pools;
+use super::network_update::{NetworkUpdate, annotations};
+use crate::kubectl::text;
 use crate::output::say;
 use crate::usage::Usage;
 
+const CONTROL_PLANE: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane";
+/// The time between two attempts.
+const PAUSE: Duration = Duration::from_secs(1);
 const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
 /// What agents publish once there is a network. The kinds are defined together, so that `kubectl delete --filename` and a manifest
 /// that is applied again begin anew with both.
@@ -36,101 +43,138 @@ pub(crate) struct CreateNetwork {
     /// The agent's state folder. If an agent has run on this node, it starts whatever comes of this
     #[arg(long, value_name = "DIR", default_value = "/var/lib/tartan")]
     state_dir: PathBuf,
+    /// Create the network even if it was deleted
+    #[arg(long)]
+    again: bool,
 }
 
-/// Creates the network, unless the cluster has one, or somebody has deleted it.
+/// Creates or updates the network. One that a user has deleted stays deleted.
 ///
 /// # Errors
 /// On a node without an agent so far: when the file has no network, or the API server does not answer or refuses.
 pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
-    let is_old = args.state_dir.join("node.json").exists();
-    match create(&args.file, if is_old { OUTAGE } else { PATIENCE }) {
+    let is_old = !args.again && args.state_dir.join("node.json").exists();
+    match create(args, if is_old { OUTAGE } else { PATIENCE }) {
         Err(error) if is_old => say(format_args!("{error:#}; the agent starts all the same")),
         outcome => say(format_args!("{}", outcome?)),
     }
     Ok(())
 }
 
-/// Returns what came of it, in words.
-fn create(file: &Path, outage: Duration) -> Result<String> {
-    let network = serde_json::to_value(read(file)?)?;
-    // The manifest defines the kinds after the agents. While it is applied, no other agent may have created the network.
-    let is_new = Cell::new(false);
-    let patience = |error: &ApiError| {
-        is_new.set(is_new.get() || matches!(error, ApiError::Refused { status: 404, .. }));
-        if is_new.get() { PATIENCE } else { outage }
-    };
-    Ok(match ApiServer::of_this_pod()?.create_first(NETWORKS, &network, NODES, patience)? {
-        First::Created => "created the ClusterNetwork".into(),
-        First::Others(others) => {
-            let name = |network: &Value| network.pointer("/metadata/name").cloned();
-            let same = others.iter().find(|other| name(other) == name(&network));
-            same.and_then(|same| difference(&network, same))
-                .unwrap_or_else(|| "there is a ClusterNetwork".into())
+/// Returns the outcome in words.
+fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
+    let (network, settings) = read(&args.file)?;
+    let (api, start) = (ApiServer::of_this_pod()?, Instant::now());
+    loop {
+        let error = match attempt(&api, &network, &settings, args.again) {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => error,
+        };
+        // The manifest defines the kinds after the agents.
+        if matches!(error.downcast_ref(), Some(ApiError::Refused { status: 404, .. })) {
+            patience = PATIENCE;
         }
-        First::Deleted => {
+        if start.elapsed() >= patience || error.is::<Usage>() {
+            return Err(error);
+        }
+        sleep(PAUSE);
+    }
+}
+
+fn attempt(api: &ApiServer, network: &ClusterNetwork, settings: &Settings, again: bool) -> Result<String> {
+    // Read first, so that the NodeState of an agent that starts meanwhile is not taken for a trace of a deleted network.
+    let had_one = !api.list(&format!("{NODES}?limit=1"))?.is_empty();
+    let (existing, name) = (api.list(NETWORKS)?, network.metadata.name.as_str());
+    if let Some(same) = existing.iter().find(|other| text(other, "/metadata/name") == Some(name)) {
+        return update(api, name, NetworkUpdate::new(settings, same));
+    }
+    if !existing.is_empty() {
+        return Ok(format!("the cluster has other ClusterNetworks, so {name} is not created"));
+    }
+    if had_one && !again {
+        return Ok(
             "the ClusterNetwork was deleted, and stays so; `kubectl tartan status` has the way back".into()
+        );
+    }
+    let pools = if network.spec.pools.is_none() { pools_of_cluster(api)? } else { Vec::new() };
+    // If another node is quicker, this fails and the next attempt finds the network.
+    api.create(NETWORKS, &completed(network.clone(), &pools)?)?;
+    Ok("created the ClusterNetwork".into())
+}
+
+fn update(api: &ApiServer, name: &str, update: NetworkUpdate) -> Result<String> {
+    let NetworkUpdate { changed, kept, patch } = update;
+    match patch.map_or(Ok(()), |patch| api.patch(&format!("{NETWORKS}/{name}"), &patch)) {
+        // A refused change must not keep the node from the network that there is. The agent reports it.
+        Err(error @ ApiError::Refused { status: 400 | 403 | 422, .. }) => {
+            return Ok(format!("the ClusterNetwork stays as it is: {error}"));
         }
-    })
+        outcome => outcome?,
+    }
+    let mut outcome = match changed.0.is_empty() {
+        true => "there is a ClusterNetwork".to_owned(),
+        false => format!("changed in the ClusterNetwork: {}", changed.keys()),
+    };
+    if !kept.0.is_empty() {
+        outcome += &format!("; not changed, as its values may have been edited by hand: {}", kept.keys());
+    }
+    Ok(outcome)
 }
 
-/// Says which settings of the manifest's network the one in the cluster does not have.
-fn difference(wanted: &Value, found: &Value) -> Option<String> {
-    // As agents read it, who fill in the same.
-    let found =
-        serde_json::to_value(apiserver::read(ObjectKind::ClusterNetwork, found.clone()).ok()?).ok()?;
-    let found = found.get("spec")?;
-    let settings = wanted.get("spec")?.as_object()?.iter();
-    let other = settings.filter(|(key, value)| found.get(key.as_str()) != Some(*value));
-    let other: Vec<&str> = other.map(|(key, _)| key.as_str()).collect();
-    (!other.is_empty()).then(|| {
-        format!(
-            "the cluster's ClusterNetwork stays as it is, without these settings of the manifest: {}; to change it: \
-             kubectl edit clusternetwork default",
-            other.join(", ")
-        )
-    })
+fn pools_of_cluster(api: &ApiServer) -> Result<Vec<Cidr>, ApiError> {
+    let ranges = cluster_pools::of_controller_manager(&api.list(CONTROL_PLANE)?);
+    if !ranges.is_empty() {
+        return Ok(ranges);
+    }
+    Ok(cluster_pools::of_nodes(&api.list("/api/v1/nodes")?, api.host().parse().ok()))
 }
 
-/// The network, with everything filled in that is decided once.
-fn read(file: &Path) -> Result<Object, Usage> {
+/// Returns a new network as an object, with the cluster's ranges as its pools and with everything that is decided once.
+fn completed(mut network: ClusterNetwork, ranges: &[Cidr]) -> Result<Value> {
+    network.spec.preset.get_or_insert(Preset::Flannel);
+    if !ranges.is_empty() {
+        let pools = ranges.iter().map(|range| serde_json::from_value::<Pool>(json!({"cidr": range})));
+        network.spec.pools = Some(pools.collect::<Result<_, _>>()?);
+    }
+    network.complete(None);
+    network.record_encryption(None);
+    network.resolve().map_err(|error| Usage(error.to_string()))?;
+    let mut object = serde_json::to_value(&network)?;
+    let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object)});
+    object.as_object_mut().map(|object| object.insert("metadata".into(), metadata));
+    Ok(object)
+}
+
+/// Reads the network, and the keys that it names.
+fn read(file: &Path) -> Result<(ClusterNetwork, Settings), Usage> {
     let name = file.display().to_string();
     let text = fs::read_to_string(file).map_err(|error| Usage(format!("{name}: cannot be read: {error}")))?;
     let objects = object::parse(&name, &text).map_err(|error| Usage(error.to_string()))?;
     match objects.into_iter().next() {
-        Some(Object::ClusterNetwork(mut network)) => {
-            network.complete(None);
-            Ok(Object::ClusterNetwork(network))
-        }
+        Some(Object::ClusterNetwork(network)) => Ok((network, Settings::from_yaml(&text).map_err(Usage)?)),
         _ => Err(Usage(format!("{name}: there is no ClusterNetwork in it"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn a_network_with_policy_also_judges_what_pods_send_to_their_node() {
+    fn a_new_network_records_its_defaults() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("network.yaml");
-        let text = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
-        fs::write(&file, format!("{text}spec: {{\"preset\":\"canal\"}}\n")).unwrap();
-        let network = serde_json::to_value(read(&file).unwrap()).unwrap();
-        assert_eq!(network["spec"], json!({"preset": "canal", "egressToNode": "policy"}));
+        let created = |spec: &str, ranges: &[Cidr]| {
+            let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
+            fs::write(&file, format!("{head}spec: {spec}\n")).unwrap();
+            completed(read(&file).unwrap().0, ranges).unwrap()["spec"].take()
+        };
+        assert_eq!(created("{}", &[]), json!({"preset": "flannel"}));
+        assert_eq!(created("{preset: weave}", &[])["encryption"], "required");
+        let pools = json!([{"cidr": "10.42.0.0/16", "blockSize": 26}]);
+        let expected = json!({"preset": "calico", "egressToNode": "policy", "pools": pools});
+        assert_eq!(created("{preset: calico}", &["10.42.0.0/16".parse().unwrap()]), expected);
         fs::write(&file, "apiVersion: v1\nkind: Namespace\nmetadata: {name: x}\n").unwrap();
         assert!(read(&file).unwrap_err().to_string().contains("no ClusterNetwork"));
-    }
-
-    #[test]
-    fn settings_that_a_network_does_not_take_over_are_named() {
-        let network = |spec: Value| json!({"metadata": {"name": "default"}, "spec": spec});
-        let wanted = network(json!({"preset": "flannel", "mtu": 1400, "policy": false}));
-        let found = network(json!({"preset": "canal", "mtu": 1400, "masquerade": true}));
-        let text = difference(&wanted, &found).unwrap();
-        assert!(text.contains("of the manifest: policy, preset;"), "{text}");
-        assert_eq!(difference(&wanted, &wanted), None);
     }
 }

@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use tartan_api::conflist::{LOOPBACK, PLUGIN, is_plugin};
 
 use crate::output::say;
-
-const PLUGIN: &str = "tartan-cni";
 
 /// Arguments of `tartan install-cni`.
 #[derive(Debug, Args)]
@@ -19,7 +18,8 @@ pub(crate) struct InstallCni {
     folder: PathBuf,
 }
 
-/// Copies the plugin that is beside this program, unless the same one is there.
+/// Copies the plugin that is beside this program, unless the same one is there. Adds it as `loopback`, too, unless
+/// the node has that plugin from another vendor.
 ///
 /// # Errors
 /// When it cannot be read or written.
@@ -30,13 +30,24 @@ pub(crate) fn install_cni(args: &InstallCni) -> Result<()> {
 
 fn install(plugin: &Path, folder: &Path) -> Result<()> {
     let program = fs::read(plugin).with_context(|| format!("cannot read {}", plugin.display()))?;
-    let path = folder.join(PLUGIN);
-    if fs::read(&path).is_ok_and(|there| there == program) {
+    copy(&program, &folder.join(PLUGIN))?;
+    // A link would break with a downgrade, and an installer that writes through it would overwrite the plugin.
+    let loopback = folder.join(LOOPBACK);
+    let is_foreign = match loopback.symlink_metadata() {
+        // A link may lead to a directory that this container does not see.
+        Ok(file) => !file.is_file() || !fs::read(&loopback).is_ok_and(|there| is_plugin(&there)),
+        Err(_) => false,
+    };
+    if is_foreign { Ok(()) } else { copy(&program, &loopback) }
+}
+
+fn copy(program: &[u8], path: &Path) -> Result<()> {
+    if fs::read(path).is_ok_and(|there| there == program) {
         say(format_args!("{} is up to date", path.display()));
         return Ok(());
     }
     // The runtime may start the old one at any moment, and the kernel refuses to write to a program that runs (ETXTBSY).
-    tartan_files::replace(&path, &program, 0o755)
+    tartan_files::replace(path, program, 0o755)
         .with_context(|| format!("cannot write {}", path.display()))?;
     say(format_args!("installed {}", path.display()));
     Ok(())
@@ -48,6 +59,24 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
     use super::*;
+
+    #[test]
+    fn loopback_is_added_and_upgraded_but_another_vendors_stays() {
+        let folder = tempfile::tempdir().unwrap();
+        let (source, loopback) = (folder.path().join("new"), folder.path().join(LOOPBACK));
+        let install_release = |release: u8| {
+            let program = format!("{release} {}", tartan_api::conflist::SIGNATURE);
+            fs::write(&source, &program).unwrap();
+            install(&source, folder.path()).unwrap();
+            fs::read_to_string(&loopback).is_ok_and(|there| there == program)
+        };
+        assert!(install_release(1) && install_release(2));
+        fs::write(&loopback, "reference").unwrap();
+        assert!(!install_release(3));
+        fs::remove_file(&loopback).unwrap();
+        std::os::unix::fs::symlink("/elsewhere/cni", &loopback).unwrap();
+        assert!(!install_release(4) && loopback.is_symlink());
+    }
 
     #[test]
     fn the_plugin_is_replaced_as_a_whole_and_only_if_it_differs() {
@@ -66,7 +95,7 @@ mod tests {
         let before = inode();
         install(&source, &target).unwrap();
         assert_eq!(inode(), before);
-        assert_eq!(fs::read_dir(&target).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(&target).unwrap().count(), 2);
         assert!(install(&folder.path().join("missing"), &target).is_err());
     }
 }

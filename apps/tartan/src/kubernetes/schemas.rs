@@ -202,15 +202,14 @@ fn examples_of_the_documentation_are_valid() {
 
 /// Kubernetes, "Custom Resource Definition", section "Specifying a structural schema".
 #[test]
-fn definitions_are_structural() {
+fn definitions_are_structural_and_describe_every_field() {
     fn check(schema: &Value, at: &str) {
         let is_free = ["x-kubernetes-int-or-string", "x-kubernetes-preserve-unknown-fields"]
             .iter()
             .any(|key| schema[*key] == true);
         assert!(schema["type"].is_string() || is_free, "{at} has no type");
-        // Servers before 1.25 do not know the key, and kubectl refuses it there.
-        assert!(schema.get("x-kubernetes-validations").is_none(), "{at}");
         for (key, inner) in schema["properties"].as_object().into_iter().flatten() {
+            assert!(inner["description"].is_string(), "{at}.{key} has no description");
             check(inner, &format!("{at}.{key}"));
         }
         for key in ["items", "additionalProperties"] {

@@ -1,5 +1,8 @@
-//! The part of Helm's templates that our chart uses: lines with `if`, `range` and `end`, and values within a line.
+//! The part of Helm's templates that our chart uses: lines with `if`, `else`, `range` and `end`, and values within a line.
+//!
+//! Other lines that consist of an action are skipped. They set variables from what only Helm knows, and these are false here.
 
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
 /// A line that decides about those up to its `end`.
@@ -21,14 +24,18 @@ fn add(lines: &[&str], values: &Value, item: &Value, text: &mut String) {
     let mut rest = lines;
     while let Some((line, behind)) = rest.split_first() {
         let Some(block) = block(line) else {
-            add_line(line, values, item, text);
+            if action(line).is_none() {
+                add_line(line, values, item, text);
+            }
             rest = behind;
             continue;
         };
-        let (inner, end) = behind.split_at(length(behind));
+        let (inner, end) = behind.split_at(length(behind, "end"));
         match block {
-            Block::If(condition) if holds(condition, values, item) => add(inner, values, item, text),
-            Block::If(_) => {}
+            Block::If(condition) => {
+                let (then, otherwise) = inner.split_at(length(inner, "else"));
+                add(if holds(condition, values, item) { then } else { otherwise }, values, item, text);
+            }
             Block::Range(path) => {
                 for item in value(path, values, item).as_array().into_iter().flatten() {
                     add(inner, values, item, text);
@@ -50,21 +57,18 @@ fn block(line: &str) -> Option<Block<'_>> {
     condition.or_else(|| action.strip_prefix("range ").map(Block::Range))
 }
 
-/// How many lines there are before the `end` of a block.
-fn length(lines: &[&str]) -> usize {
+/// Returns the number of lines before this action, which is not in a nested block.
+fn length(lines: &[&str], last: &str) -> usize {
     let mut depth = 0_usize;
-    let is_end = |line: &&str| {
-        if action(line) == Some("end") {
-            if depth == 0 {
-                return true;
-            }
-            depth -= 1;
-        } else if block(line).is_some() {
-            depth += 1;
+    let is_last = |line: &&str| {
+        match action(line) {
+            Some(action) if action == last && depth == 0 => return true,
+            Some("end") => depth = depth.saturating_sub(1),
+            _ => depth += usize::from(block(line).is_some()),
         }
         false
     };
-    lines.iter().position(is_end).unwrap_or(lines.len())
+    lines.iter().position(is_last).unwrap_or(lines.len())
 }
 
 fn add_line(line: &str, values: &Value, item: &Value, text: &mut String) {
@@ -73,16 +77,33 @@ fn add_line(line: &str, values: &Value, item: &Value, text: &mut String) {
         rest.split_once("{{").and_then(|(before, from)| Some((before, from.split_once("}}")?)))
     {
         text.push_str(before);
-        let expression = expression.trim();
-        match (expression.strip_prefix("toJson "), value(expression, values, item)) {
-            (Some(path), _) => text.push_str(&value(path, values, item).to_string()),
-            (None, Value::String(word)) => text.push_str(word),
-            (None, other) => text.push_str(&other.to_string()),
-        }
+        text.push_str(&evaluate(expression.trim(), values, item));
         rest = behind;
     }
     text.push_str(rest);
     text.push('\n');
+}
+
+/// Evaluates `VALUE` or `toJson VALUE`, which may be followed by `| sha256sum`.
+fn evaluate(expression: &str, values: &Value, item: &Value) -> String {
+    if let Some(input) = expression.strip_suffix(" | sha256sum") {
+        return sha256(&evaluate(input, values, item));
+    }
+    match (expression.strip_prefix("toJson "), value(expression, values, item)) {
+        (Some(path), _) => value(path, values, item).to_string(),
+        (None, Value::String(word)) => word.clone(),
+        (None, other) => other.to_string(),
+    }
+}
+
+/// Returns the SHA-256 digest of a text in hexadecimal.
+pub(super) fn sha256(text: &str) -> String {
+    digest(&SHA256, text.as_bytes())
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect::<Vec<_>>()
+        .concat()
 }
 
 /// The value at `.`, or at a path such as `.Values.image`.
@@ -95,13 +116,16 @@ fn value<'a>(path: &str, values: &'a Value, item: &'a Value) -> &'a Value {
     }
 }
 
-/// Evaluates a condition: a value, `eq VALUE "word"`, or `or (CONDITION) (CONDITION)`.
+/// Evaluates a condition: a value, `not VALUE`, `ne EXPRESSION "word"`, or `kindIs "string" VALUE`.
 fn holds(condition: &str, values: &Value, item: &Value) -> bool {
-    if let Some(parts) = condition.strip_prefix("or (").and_then(|rest| rest.strip_suffix(')')) {
-        return parts.split(") (").any(|part| holds(part, values, item));
+    if let Some(path) = condition.strip_prefix("not ") {
+        return !is_true(value(path, values, item));
     }
-    match condition.strip_prefix("eq ").and_then(|rest| rest.split_once(' ')) {
-        Some((path, word)) => value(path, values, item) == word.trim_matches('"'),
+    if let Some(path) = condition.strip_prefix("kindIs \"string\" ") {
+        return value(path, values, item).is_string();
+    }
+    match condition.strip_prefix("ne ").and_then(|rest| rest.rsplit_once(' ')) {
+        Some((left, word)) => evaluate(left.trim_matches(['(', ')']), values, item) != word.trim_matches('"'),
         None => is_true(value(condition, values, item)),
     }
 }

@@ -44,10 +44,7 @@ impl Runtime {
     pub(super) fn others(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
-        let is_first = |name: &String| {
-            let is_config = [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end));
-            is_config && name.as_str() < FILE
-        };
+        let is_first = |name: &String| conflist::is_config(name) && name.as_str() < FILE;
         let mut first: Vec<String> = names.filter(is_first).collect();
         first.sort();
         let folder = self.folder.display();

@@ -7,7 +7,7 @@ use tartan_api::verb::{Status, Uninstalled};
 use super::{Rows, lines, some_of, yes};
 
 /// A row for each node.
-pub(crate) fn statuses(nodes: &[(String, Status)]) -> String {
+pub(crate) fn statuses(nodes: &[(String, Status)], missing: &BTreeMap<String, String>) -> String {
     let row = |(node, status): &(String, Status)| {
         let (peers, reasons) = (status.peers, [status.reasons.as_slice(), &status.warnings].concat());
         vec![
@@ -19,7 +19,13 @@ pub(crate) fn statuses(nodes: &[(String, Status)]) -> String {
             if reasons.is_empty() { "-".into() } else { reasons.join("; ") },
         ]
     };
-    lines(&["NODE", "HEALTHY", "PEERS", "PODS", "AGENT", "REASONS AND WARNINGS"], nodes.iter().map(row))
+    let without_answer = |(node, reason): (&String, &String)| {
+        vec![node.clone(), yes(false), "-".into(), "-".into(), "-".into(), reason.clone()]
+    };
+    let mut rows: Vec<Vec<String>> =
+        nodes.iter().map(row).chain(missing.iter().map(without_answer)).collect();
+    rows.sort();
+    lines(&["NODE", "HEALTHY", "PEERS", "PODS", "AGENT", "REASONS AND WARNINGS"], rows.into_iter())
 }
 
 /// The rows of all nodes, each behind the name of the node that answered.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use tartan_api::conflist::{LOOPBACK, PLUGIN, is_plugin};
 use tartan_api::docker;
 use tartan_api::netavark::DRIVER;
 use tartan_api::verb::Uninstalled;
@@ -16,8 +17,6 @@ use tartan_rpc::DelQueue;
 use super::places::Places;
 use super::store;
 
-/// The plugin.
-const PLUGIN: &str = "tartan-cni";
 /// Where the Debian package has it. It stays there, and links to it, as the programs do.
 const PACKAGED: &str = "/usr/lib/cni/tartan-cni";
 /// The longest file of the runtime's configuration that is looked at.
@@ -137,7 +136,7 @@ fn made_in(socket: &Path) -> Option<PathBuf> {
     Some(socket.with_file_name(name))
 }
 
-/// Configurations that call our plugin, and the plugin.
+/// Configurations that call our plugin, the plugin, and its copy that serves as `loopback`.
 fn of_runtime(places: &Places) -> Vec<PathBuf> {
     let folders = [places.cni_config.clone()].into_iter().chain(places.podman_networks());
     let entries = folders.flat_map(fs::read_dir).flatten().flatten();
@@ -148,6 +147,9 @@ fn of_runtime(places: &Places) -> Vec<PathBuf> {
         |path: &PathBuf| path == packaged || fs::read_link(path).is_ok_and(|to| to == packaged);
     let plugin = Some(places.cni_plugins.join(PLUGIN));
     found.extend(plugin.filter(|path| is_there(path) && !is_of_package(path)));
+    let is_copy =
+        |path: &PathBuf| !path.is_symlink() && fs::read(path).is_ok_and(|program| is_plugin(&program));
+    found.extend(Some(places.cni_plugins.join(LOOPBACK)).filter(is_copy));
     found
 }
 

@@ -41,9 +41,10 @@ case "$*" in
     echo 'Error from server (NotFound): namespaces "tartan-system" not found' >&2
     exit 1 ;;
 "get --output=json daemonsets "*) cat "$here/daemonsets.json" 2>/dev/null || echo '{"items": []}' ;;
+"get --output=json nodes") cat "$here/nodes.json" 2>/dev/null || echo '{"items": []}' ;;
 "get --output=json pod uninstall-"*) echo '{"status": {"phase": "Succeeded"}}' ;;
 "get --output=json pod "*) echo '{"spec": {"nodeName": "n2"}}' ;;
-"get --output=json "*) echo '{"items": []}' ;;
+*"get --output=json "*) echo '{"items": []}' ;;
 "create "*) cat >>"$here/created" ;;
 "logs "*) printf 'This will be done:\n{\n"removed": ["a"], "blocks": [], "restored": [], "kept": [], "failed": []\n}\n' ;;
 esac
@@ -98,6 +99,20 @@ impl Cluster {
         command.env("PATH", path).env("TARTAN", program);
         command
     }
+}
+
+#[test]
+fn a_node_that_should_have_an_agent_and_has_none_is_a_row() {
+    let cluster = Cluster::of(vec![Agent::new()]);
+    cluster.write("daemonsets.json", r#"{"items": [{"spec": {"template": {}}}]}"#);
+    cluster.write("nodes.json", r#"{"items": [{"metadata": {"name": "n1"}}, {"metadata": {"name": "n2"}}]}"#);
+    let ran = cluster.kubectl_tartan(&["status"]);
+    assert!(ran.code == 3 && ran.stdout.lines().nth(2).unwrap().starts_with("n2     no "), "{}", ran.stdout);
+    let nodes: Value =
+        serde_json::from_str(&cluster.kubectl_tartan(&["status", "-o", "json"]).stdout).unwrap();
+    assert_eq!(nodes["n2"]["conditions"][0]["code"], "AgentNotRunning");
+    let ran = cluster.kubectl_tartan(&["endpoints"]);
+    assert!(ran.code == 3 && ran.stderr.contains("node n2: no agent runs"), "{}", ran.stderr);
 }
 
 #[test]

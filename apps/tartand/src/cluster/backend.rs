@@ -8,12 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::cluster::{Proposal, Verdict};
 use serde::{Deserialize, Serialize};
 use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{Action, ConditionRow, Left, LeftBlock};
 use tartan_decide::{Claim, Loan, Update};
-use tartan_model::{AttachmentKey, Cidr, NetworkName, Node, NodeId, ProtocolNumber};
+use tartan_model::{AttachmentKey, Cidr, Name, NetworkName, Node, NodeId, ProtocolNumber};
+use tartan_objects::calico::IpPool;
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::{Object, ObjectKind};
 use thiserror::Error;
@@ -26,6 +28,14 @@ pub use tartan_gossip::Note as ClusterNote;
 pub enum ClusterEvent {
     /// Something in the cluster has changed.
     Update(Update),
+    /// A network that nothing has checked against the cluster yet, or its deletion.
+    ProposedNetwork(NetworkName, Option<Proposal>),
+    /// An IPPool that nothing has checked against the cluster yet, or its deletion.
+    ProposedPool(Name, Option<IpPool>),
+    /// What other networks have left in Kubernetes.
+    Findings(KubeFindings),
+    /// Why the kubelet reports that its container runtime has no network, if it does.
+    RuntimeError(Option<String>),
     /// Everything was reported: what is not known does not exist.
     Synced,
     /// Objects that cannot be read, and why; all of them.
@@ -57,6 +67,15 @@ pub enum ClusterEvent {
     LoanRefused(Loan),
     /// This node is out of the cluster, with the blocks that are free again; or why it is not.
     Left(Result<Vec<LeftBlock>, String>),
+}
+
+/// Leftovers of other networks in Kubernetes, which the agent works around.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KubeFindings {
+    /// Objects that cannot be read and that no network uses, each with the reason.
+    pub unused_objects: Vec<String>,
+    /// The APIService of Calico's API server, if that is down.
+    pub unavailable_api: Option<String>,
 }
 
 /// Something that this node publishes.
@@ -303,6 +322,9 @@ pub trait ClusterBackend: Send + Sync {
 
     /// Publishes the node's health in the cluster.
     fn show_health(&self, _health: NodeHealth) {}
+
+    /// Publishes the verdict on a [`ClusterEvent::ProposedNetwork`].
+    fn show_verdict(&self, _verdict: Verdict) {}
 
     /// Writes nothing more, and gives the node's name back.
     fn stop(&self) {}

@@ -1,5 +1,6 @@
 //! The cluster's side of the agent: what this node publishes and claims, and what the cluster reports.
 
+mod admission;
 mod backend;
 mod barrier;
 mod entry;
@@ -19,10 +20,12 @@ use std::time::Instant;
 use tartan_decide::{Decision, Loan, Scope, Update};
 use tartan_model::{AttachmentKey, Family, NetworkName, Node};
 
+pub(crate) use admission::Admission;
+pub use admission::{Proposal, Refusal, Revision, Verdict};
 pub use backend::{
     BarrierAck, BarrierId, ClusterBackend, ClusterCommand, ClusterEvent, ClusterNote, EventSink,
-    IdentityTaken, KnownNode, KnownNodes, LeaveDecision, Members, MeshControl, MeshCounters, MeshDrops,
-    NodeHealth, OwnEntry, Removal, ServiceTargets, Unconfirmed,
+    IdentityTaken, KnownNode, KnownNodes, KubeFindings, LeaveDecision, Members, MeshControl, MeshCounters,
+    MeshDrops, NodeHealth, OwnEntry, Removal, ServiceTargets, Unconfirmed,
 };
 pub use leave::LeaveRequest;
 pub(crate) use leave::names;
@@ -59,6 +62,10 @@ pub struct ClusterSync {
     borrowing: BTreeMap<Scope, Vec<Loan>>,
     /// What people should know of the cluster.
     notes: Vec<ClusterNote>,
+    admission: Admission,
+    findings: KubeFindings,
+    /// Why the container runtime says that it has no network, and since when.
+    runtime_error: Option<(String, Instant)>,
     barriers: Barriers,
     leave: Option<LeaveProcess>,
     exit: Option<Exit>,
@@ -76,6 +83,9 @@ impl ClusterSync {
             claiming: BTreeSet::new(),
             borrowing: BTreeMap::new(),
             notes: Vec::new(),
+            admission: Admission::default(),
+            findings: KubeFindings::default(),
+            runtime_error: None,
             barriers: Barriers::default(),
             leave: None,
             exit: None,
@@ -87,9 +97,32 @@ impl ClusterSync {
         match event {
             ClusterEvent::Update(update) => {
                 self.observe(&update, state);
+                // A conflict may end when a node or a block goes.
+                let is_removal = matches!(update, Update::Node(_, None) | Update::Block(_, _, None));
                 state.apply(update);
+                if is_removal && state.world().local.in_sync() {
+                    self.review(state);
+                }
+            }
+            ClusterEvent::ProposedNetwork(name, proposal) => {
+                self.admission.propose(name, proposal, state);
+                if state.world().local.in_sync() {
+                    self.review(state);
+                }
+            }
+            ClusterEvent::ProposedPool(name, pool) => {
+                self.admission.propose_pool(name, pool, state);
+                if state.world().local.in_sync() {
+                    self.review(state);
+                }
+            }
+            ClusterEvent::Findings(findings) => self.findings = findings,
+            ClusterEvent::RuntimeError(error) => {
+                let since = self.runtime_error.as_ref().map_or(now, |(_, since)| *since);
+                self.runtime_error = error.map(|error| (error, since));
             }
             ClusterEvent::Synced => {
+                self.review(state);
                 state.apply(Update::InSync);
                 state.trim_heap_after_tick();
             }
@@ -127,6 +160,10 @@ impl ClusterSync {
             }
             ClusterEvent::Left(outcome) => self.note_left(outcome, state),
         }
+    }
+
+    fn review(&mut self, state: &mut NodeState) {
+        self.admission.review(state).into_iter().for_each(|verdict| self.backend.show_verdict(verdict));
     }
 
     /// Notes what the cluster has of what this node publishes.
@@ -236,6 +273,19 @@ impl ClusterSync {
     /// What people should know of the cluster.
     pub(crate) fn notes(&self) -> &[ClusterNote] {
         &self.notes
+    }
+
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.admission
+    }
+
+    pub(crate) fn findings(&self) -> &KubeFindings {
+        &self.findings
+    }
+
+    /// Returns why the container runtime says that it has no network, and since when.
+    pub(crate) fn runtime_error(&self) -> Option<&(String, Instant)> {
+        self.runtime_error.as_ref()
     }
 
     /// The mesh, if there is one.

@@ -4,6 +4,7 @@ mod containers;
 #[cfg(test)]
 mod documentation;
 mod labels;
+mod manifest;
 mod peers;
 mod store_url;
 
@@ -23,6 +24,7 @@ use tartan_model::{ChoiceError, Cipher, NodeName, Port, SleeveEnd, UplinkChoice}
 use tartan_objects::secret;
 
 pub use containers::ContainerConfig;
+pub use manifest::ManifestVariables;
 pub use peers::{PeerAddress, PeerAddresses};
 pub use store_url::{EtcdKeys, StoreUrl};
 
@@ -134,6 +136,8 @@ struct Flags {
     cni_config_dir: Option<PathBuf>,
     #[command(flatten)]
     containers: ContainerKeys,
+    #[command(flatten)]
+    manifest: ManifestVariables,
     /// Take the node's name and blocks over from another node that still holds them
     #[arg(long)]
     take_over: bool,
@@ -238,6 +242,8 @@ pub struct Config {
     pub cni_config_dir: Option<PathBuf>,
     /// How it learns of containers that run without Kubernetes.
     pub containers: ContainerConfig,
+    /// What the Kubernetes manifest has set.
+    pub manifest: ManifestVariables,
     /// Take the name and blocks from another node that still holds them.
     pub take_over: bool,
 }
@@ -336,6 +342,9 @@ impl Config {
         let containers = containers.resolve(&run_dir, &store)?;
         let peers = flags.peers.or(file.peers).unwrap_or_default();
         peers.check(&store)?;
+        let address = flags.address.or(file.address);
+        let node_ip = flags.manifest.node_ip().filter(|_| address.is_none());
+        let usual_uplink = node_ip.map_or(UplinkChoice::DefaultRoute, UplinkChoice::OfNode);
         Ok(Config {
             node_name,
             store,
@@ -343,8 +352,8 @@ impl Config {
             peers: peers.into(),
             mesh_port: flags.mesh_port.or(file.mesh_port).unwrap_or(PeerAddress::PORT),
             machine: flags.machine,
-            interface: flags.interface.or(file.interface).map_or(UplinkChoice::DefaultRoute, |i| i.0),
-            address: flags.address.or(file.address),
+            interface: flags.interface.or(file.interface).map_or(usual_uplink, |i| i.0),
+            address,
             public_addresses: flags.public_address.or(file.public_address).map(|p| p.0).unwrap_or_default(),
             labels: flags.labels.or(file.labels).unwrap_or_default().texts(),
             state_dir: flags.state_dir.or(file.state_dir).unwrap_or_else(|| "/var/lib/tartan".into()),
@@ -363,6 +372,7 @@ impl Config {
             guards: flags.guards.or(file.guards).unwrap_or_default(),
             cni_config_dir: flags.cni_config_dir.or(file.cni_config_dir),
             containers,
+            manifest: flags.manifest,
             take_over: flags.take_over,
         })
     }

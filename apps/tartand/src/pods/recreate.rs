@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use tartan_api::rpc::Failure;
-use tartan_decide::{Choice, EndpointChoice, Scope};
+use tartan_decide::{Choice, EndpointChoice, Scope, query};
 use tartan_kernel::NetnsError;
 use tartan_model::{AttachmentKey, Endpoint, Mtu};
 use tracing::info;
@@ -69,7 +69,27 @@ impl Pods {
             state.mark_dirty(Scope::Endpoint(key));
         }
         self.forget_repaired(state, kernel);
-        moved
+        moved | self.release_abandoned(state, kernel)
+    }
+
+    /// Releases interfaces of sandboxes that ended without a DEL, as when another plugin fails. Returns true if there were any.
+    fn release_abandoned(&mut self, state: &mut NodeState, kernel: &mut KernelSync<impl NodeKernel>) -> bool {
+        let works = |endpoint: &Endpoint| kernel.view().has_link(&endpoint.link);
+        let is_abandoned = |key: &&AttachmentKey| {
+            state.is_wanted(key)
+                && is_lost(key, state, kernel)
+                && query::is_abandoned(state.world(), key, works)
+        };
+        let ended = self.failures.iter().filter(|(_, failure)| failure.permanent).map(|(key, _)| key);
+        let keys: Vec<AttachmentKey> = ended.filter(is_abandoned).cloned().collect();
+        if keys.is_empty() {
+            return false;
+        }
+        for key in &keys {
+            info!("sandbox {key} has ended without a DEL; its addresses are released");
+        }
+        self.detach(keys, None, state, kernel);
+        true
     }
 
     /// Host ends that the last reconciliation made, shut: the next decision sets up the pod's end and opens them.

@@ -82,6 +82,7 @@ impl View<'_> {
             ),
         }));
         reasons.extend(self.incomplete_pods());
+        reasons.extend(self.kubernetes_reasons());
         reasons
     }
 
@@ -148,10 +149,13 @@ impl View<'_> {
             reasons.push(Report::new("StoreUnavailable", format!("the store: {error}")));
         }
         let unreadable = self.cluster.unreadable().iter();
-        reasons.extend(unreadable.map(|reason| {
-            let message = format!("{reason}; run the release that wrote it, or apply it again");
-            Report::new("ObjectNotUnderstood", message)
-        }));
+        let advice = match self.is_in_kubernetes() {
+            true => "correct it, or delete it",
+            false => "run the release that wrote it, or apply it again",
+        };
+        reasons.extend(
+            unreadable.map(|reason| Report::new("ObjectNotUnderstood", format!("{reason}; {advice}"))),
+        );
         if !world.local.in_sync() {
             // A mesh sends long messages by TCP, and everything else by UDP.
             let advice = match self.cluster.kind() {
@@ -336,8 +340,7 @@ impl View<'_> {
         reports.extend(self.silent_proxies());
         reports.extend(self.open_egress_to_node());
         reports.extend(self.container_warnings());
-        reports.extend(self.pods_without_interface());
-        reports.extend(self.pools_beside_pod_cidrs());
+        reports.extend(self.kubernetes_warnings());
         reports.extend(self.unfiltered_bridges(false));
         let others = self.kernel.other_routes().messages.iter();
         reports.extend(others.map(|message| Report::new("OtherRouteWins", message)));
@@ -445,8 +448,12 @@ impl View<'_> {
     fn passed_over_uplink(&self) -> Option<Report> {
         let uplink = self.state.world().local.uplink()?;
         let preferred = uplink.preferred.as_ref()?;
+        let cause = match self.is_in_kubernetes() {
+            true => format!("a new node would use {preferred}, by its InternalIP or its default route"),
+            false => format!("the preferred default route leaves by {preferred} now"),
+        };
         let message = format!(
-            "the preferred default route leaves by {preferred} now; this node stays with {name} as long as that works, unless \
+            "{cause}; this node stays with {name} as long as that works, unless \
              you name the other one: interface = \"{preferred}\"",
             name = uplink.name
         );

@@ -24,6 +24,7 @@ pub(crate) use containers::RuntimeInterface;
 use crate::cluster::{ClusterSync, KnownNode, KnownNodes, Members};
 use crate::denials::DenialLog;
 use crate::health::Prober;
+use crate::installation::Installation;
 use crate::kernel::{KernelView, Needs};
 use crate::name_status::NameStatus;
 use crate::pods::Pods;
@@ -45,6 +46,7 @@ pub struct View<'a> {
     pub(crate) prober: &'a Prober,
     pub(crate) tunnel: &'a Tunnel,
     pub(crate) denials: &'a DenialLog,
+    pub(crate) installation: &'a Installation,
     pub(crate) now: Instant,
 }
 

@@ -18,6 +18,7 @@ use tartand::agent::{Agent, Parts};
 use tartand::api::SocketApi;
 use tartand::cluster::{ClusterBackend, ClusterCommand, ClusterEvent, KnownNodes, Members, Removal};
 use tartand::event::{Event, Inbox};
+use tartand::installation::Installation;
 use tartand::kernel::UplinkConfig;
 use tartand::machine::Fingerprint;
 use tartand::metrics::Metrics;
@@ -122,6 +123,7 @@ fn start(folder: &Path) -> (Agent<Kernel>, Inbox, tartan_rpc::Serving) {
         },
         labels: BTreeMap::new(),
         probes: false,
+        installation: Installation::default(),
         serves_names: false,
         journal: Journal::open_in_boot(folder, None).unwrap(),
         kernel: Kernel::open(Marks::Node).unwrap(),

@@ -95,6 +95,13 @@ pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Optio
     })
 }
 
+/// Returns the conflict between an IPPool and the underlay of any node, if a network would take addresses from the pool.
+pub fn pool_conflict(world: &World, pool: &IpPool) -> Option<Conflict> {
+    let (_, conflict) = conflicts(world, &[], std::slice::from_ref(pool))?;
+    let range = pool.spec.pool()?.cidr();
+    matches!(conflict, Conflict::Underlay { pool, .. } if range.covers(&pool)).then_some(conflict)
+}
+
 fn proposed_conflict<'a>(
     world: &World,
     network: &Network,

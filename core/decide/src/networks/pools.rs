@@ -99,6 +99,13 @@ pub fn unused_pod_cidrs(world: &World) -> Vec<(Cidr, Cidr)> {
     unused.filter_map(|range| Some((*range, instead(range)?))).collect()
 }
 
+/// Returns this node's `podCIDRs` of an address family in which the network `default` has no pool.
+pub fn pod_cidrs_without_pool(world: &World) -> Vec<Cidr> {
+    let network = world.networks.iter().find(|network| network.name.as_str() == POD_CIDR_NETWORK);
+    let lacks_pool = |range: &Cidr| network.is_some_and(|network| !network.has_family(range.family()));
+    world.local.pod_cidrs().iter().copied().filter(lacks_pool).collect()
+}
+
 /// Returns a condition for each IPPool that is ignored because it overlaps another one.
 pub(crate) fn overlapping_pools(world: &World) -> Vec<Condition> {
     let pairs = UsedPools::of(&ip_pools(&world.objects)).overlapping.into_iter();

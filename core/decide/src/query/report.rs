@@ -8,7 +8,7 @@ use tartan_api::verb::{
     RejectedPathRow, RouteRow, UplinkStatus,
 };
 use tartan_dataplane::{NextHop, Route, Row, Rows};
-use tartan_model::{Cidr, Endpoint, NetworkName, Node, NodeId, Path, PodName};
+use tartan_model::{AttachmentKey, Cidr, Endpoint, NetworkName, Node, NodeId, Path, PodName};
 use tartan_objects::network::Network;
 use tartan_objects::object::ObjectKey;
 
@@ -225,6 +225,18 @@ pub fn pods_without_interface(world: &World) -> impl Iterator<Item = &PodName> {
         move |pod: &PodName| world.workloads.endpoints().any(|attached| attached.endpoint.pod == *pod);
     let pods = world.workloads.running().filter(move |(_, addresses)| addresses.iter().any(is_in_network));
     pods.map(|(pod, _)| pod).filter(move |pod| !has_interface(pod))
+}
+
+/// Returns true if Kubernetes no longer uses this interface: its Pod is gone, or has another interface that `works`.
+pub fn is_abandoned(world: &World, key: &AttachmentKey, works: impl Fn(&Endpoint) -> bool) -> bool {
+    let workloads = &world.workloads;
+    let Some(Endpoint { pod, uid, .. }) = workloads.endpoint(key).map(|attached| &attached.endpoint) else {
+        return false;
+    };
+    let replaces =
+        |other: &Endpoint| other.pod == *pod && other.key.container != key.container && works(other);
+    let is_known = world.local.in_sync() && workloads.reports_own_pods();
+    is_known && (workloads.local_pod(pod, uid.as_deref()).is_none() || workloads.interfaces().any(replaces))
 }
 
 /// Returns true if the World has the object with this key.

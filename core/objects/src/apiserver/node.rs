@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tartan_model::Cidr;
 
-use super::{KubeMeta, KubeStatus};
+use super::{KubeMeta, KubeStatus, Truth};
 use crate::calico::NodeBgp;
 use crate::erased;
 use crate::meta::nullable;
@@ -42,6 +42,13 @@ impl KubeNode {
     /// The ranges that the cluster gives its pods.
     pub fn pod_cidrs(&self) -> Vec<Cidr> {
         self.spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect()
+    }
+
+    /// Returns the kubelet's message if the node is not ready because its container runtime has no network.
+    pub fn network_error(&self) -> Option<&str> {
+        let ready = self.status.condition("Ready").filter(|ready| ready.status == Truth::False)?;
+        let (_, error) = ready.message.split_once("NetworkPluginNotReady")?;
+        Some(error.trim_start_matches(" message:").trim_end_matches(']'))
     }
 
     /// Its labels.

@@ -8,7 +8,7 @@ use crate::calico::{Checked, refusal};
 use crate::core_v1::PodObject;
 use crate::erased;
 use crate::label::MAX_LABELS;
-use crate::network::ClusterNetwork;
+use crate::network::{ClusterNetwork, Spec};
 use crate::object::{Object, ObjectKind, ObjectReader};
 use crate::policy::NetworkPolicy;
 
@@ -96,10 +96,20 @@ fn network(mut value: Value) -> Result<ClusterNetwork, String> {
         object.remove("status");
         object.insert("metadata".into(), json!({"name": name}));
     }
-    let mut network: ClusterNetwork = Served(value).read()?;
+    let served = Served(value);
+    let mut network: ClusterNetwork =
+        served.read().map_err(|error| wrong_setting(&served.0).unwrap_or(error))?;
     network.complete(None);
     network.resolve().map_err(|error| error.to_string())?;
     Ok(network)
+}
+
+/// Returns the first key of a ClusterNetwork's `spec` that cannot be read, with the reason. serde's errors name no key.
+fn wrong_setting(network: &Value) -> Option<String> {
+    network.get("spec")?.as_object()?.iter().find_map(|(key, value)| {
+        let error = erased::read::<Spec, _>(json!({key: value})).err()?;
+        Some(format!("spec.{key}: {error}"))
+    })
 }
 
 #[cfg(test)]

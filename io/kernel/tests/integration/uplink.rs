@@ -236,6 +236,22 @@ fn redetect(network: &Network, current: &Uplink) -> Uplink {
 }
 
 #[test]
+fn link_with_the_nodes_address_wins_unless_another_one_already_works() {
+    let mut network = network();
+    default_route(&mut network.rtnl, AddressFamily::Inet, "up0", 100, RouteProtocol::Dhcp);
+    let find = |address: &str, current: Option<&Uplink>| {
+        let choice = UplinkChoice::OfNode(address.parse().unwrap());
+        network.node.kernel().uplink(&choice, None, current).unwrap().unwrap()
+    };
+    let (of_node, by_route) = (find("198.51.100.1", None), find("203.0.113.9", None));
+    assert_eq!([&of_node.name, &by_route.name], [&ifname("up1"), &ifname("up0")]);
+    let upgraded = find("198.51.100.1", Some(&by_route));
+    assert_eq!((upgraded.name, upgraded.preferred), (ifname("up0"), Some(ifname("up1"))));
+    let renumbered = find("198.51.100.99", Some(&of_node));
+    assert_eq!(renumbered, of_node);
+}
+
+#[test]
 fn working_uplink_is_kept_and_a_better_link_is_reported() {
     let mut network = network();
     default_route(&mut network.rtnl, AddressFamily::Inet, "up0", 100, RouteProtocol::Static);

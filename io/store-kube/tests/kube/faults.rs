@@ -47,6 +47,50 @@ fn a_server_that_does_not_list_within_watches_is_asked_for_pages() {
 }
 
 #[test]
+fn a_server_that_ends_streamed_lists_with_an_error_is_asked_for_pages() {
+    let server = server(&["a"]);
+    server.fail_streams();
+    let (_client, mut seen) = start(&server);
+    assert_eq!(seen.synced(), ["a=1"]);
+    put(&server, "b", "1");
+    seen.until(|seen| seen.all() == ["a=1", "b=1"]);
+    assert!(seen.failures.is_empty(), "{:?}", seen.failures);
+}
+
+#[test]
+fn copies_of_stored_objects_go_while_their_extension_server_is_down() {
+    let (served, storage) = ("/apis/projectcalico.org/v3", "/apis/crd.projectcalico.org/v1");
+    let server = Server::start();
+    server.set_calico_server(true);
+    server.define(storage, "tiers");
+    let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
+    let [mut stored, mut unstored] = ["tiers", "profiles"].map(|kind| {
+        server.define(served, kind);
+        server.put(&format!("{served}/{kind}/a"), json!({"data": {"text": "1"}}));
+        let mut seen = Seen::start(&client, Resource::custom(served, kind).stored_in(storage).optional());
+        assert_eq!(seen.synced(), ["a=1"]);
+        seen
+    });
+    server.set_calico_server(false);
+    stored.until(|seen| seen.is_synced && seen.texts.is_empty());
+    unstored.stays(Duration::from_millis(500));
+    server.set_calico_server(true);
+    stored.until(|seen| seen.all() == ["a=1"]);
+}
+
+#[test]
+fn a_kind_is_not_taken_for_empty_while_the_api_server_itself_is_unavailable() {
+    let served = "/apis/projectcalico.org/v3";
+    let server = Server::start();
+    server.set_calico_server(false);
+    server.put("/apis/apiregistration.k8s.io/v1/apiservices/v3.projectcalico.org", json!({"spec": {}}));
+    let client = KubeClient::open(&KubeConfig::File(server.kubeconfig())).unwrap();
+    let mut seen = Seen::start(&client, Resource::custom(served, "tiers").stored_in(API).optional());
+    seen.until(|seen| seen.failures.iter().any(|why| why.starts_with(served)));
+    assert!(!seen.is_synced);
+}
+
+#[test]
 fn a_watch_that_ends_goes_on_from_where_it_was() {
     let server = server(&["a"]);
     let (_client, mut seen) = start(&server);
@@ -194,7 +238,7 @@ fn another_cluster_takes_nothing_away() {
 #[test]
 fn a_server_that_wants_to_be_left_alone_is() {
     let server = server(&["a"]);
-    server.refuse(&[(500, 0), (429, 2)]);
+    server.refuse(&[(500, 0), (500, 0), (429, 2)]);
     let begin = Instant::now();
     let (_client, mut seen) = start(&server);
     assert_eq!(seen.synced(), ["a=1"]);

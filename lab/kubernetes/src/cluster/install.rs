@@ -11,9 +11,9 @@ use anyhow::{Context, Result};
 use tartan_netlab::error::Usage;
 use tartan_netlab::parallel;
 
-use super::{Cluster, NODES};
+use super::Cluster;
 use crate::command::{feed, run};
-use crate::image::PLAIN;
+use crate::image::REGISTRY;
 use crate::node::Node;
 
 /// The namespace that agents run in.
@@ -78,11 +78,14 @@ impl Cluster {
         self.kubectl(&["wait", "--for=condition=Ready", "nodes", "--all", "--timeout=60s"]).map(drop)
     }
 
-    /// Gives the nodes the image by the name that the manifest has for it.
-    fn load_image(&self, manifest: &str) -> Result<()> {
+    /// Gives the nodes Tartan's image, under the name that a manifest has for it.
+    ///
+    /// # Errors
+    /// Fails with [`Usage`] if the image is not built.
+    pub fn load_image(&self, manifest: &str) -> Result<()> {
         let wanted: BTreeSet<String> = manifest.lines().filter_map(image_in).collect();
-        let (archive, nodes) = (archive()?, self.nodes().to_vec());
-        parallel::each(nodes, NODES.len(), |node| load(&node, &archive, &wanted))
+        let (archive, nodes) = (archive()?, self.all_nodes());
+        parallel::each(nodes.to_vec(), nodes.len(), |node| load(&node, &archive, &wanted))
     }
 }
 
@@ -93,7 +96,8 @@ fn load(node: &Node, archive: &Path, wanted: &BTreeSet<String>) -> Result<()> {
     let before = node.images()?;
     node.import(archive)?;
     let after = node.images()?;
-    let imported = after.difference(&before).next().or_else(|| after.iter().find(|name| *name != PLAIN));
+    let imported =
+        after.difference(&before).next().or_else(|| after.iter().find(|name| !name.starts_with(REGISTRY)));
     let imported = imported.with_context(|| format!("{} has no image", archive.display()))?;
     wanted.difference(&after).try_for_each(|name| node.tag(imported, name))
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tartan_kubernetes::{Agents, Cache, Part, Setup};
+use tartan_kubernetes::{Agents, Cache, Release, Setup};
 use tartan_netlab::matrix::{self, Protocol, Question};
 use tartan_scenarios::{inside, lock, wait_until};
 
@@ -16,21 +16,19 @@ pub(crate) const CATCH_UP: Duration = Duration::from_secs(20);
 /// Ranges that a cluster gives two nodes for their pods.
 pub(crate) const RANGES: [&[&str]; 2] = [&["10.244.1.0/24"], &["10.244.2.0/24"]];
 
-/// Runs a test on the newest API server that the cache has.
+/// Runs a test on the current API server.
 pub(crate) fn on_newest(name: &str, ranges: &[&[&str]], settings: &[&str], test: impl Fn(&Agents)) {
-    let version = Cache::of_user().unwrap().newest_server();
-    println!("on {version}");
-    run(name, Setup { version, ranges, settings }, test);
+    run(name, Setup { version: Release::Current, ranges, settings }, test);
 }
 
 /// Runs a test on the API server of Kubernetes 1.20.
 pub(crate) fn on_1_20(name: &str, ranges: &[&[&str]], test: impl Fn(&Agents)) {
-    run(name, Setup { version: Part::Kubernetes, ranges, settings: &[] }, test);
+    run(name, Setup { version: Release::Oldest, ranges, settings: &[] }, test);
 }
 
 fn run(name: &str, setup: Setup<'_>, test: impl Fn(&Agents)) {
     let cache = Cache::of_user().unwrap();
-    if let Some(why) = cache.lacks(&[Part::Runtimes, setup.version]) {
+    if let Some(why) = cache.lacks() {
         println!("SKIPPED: {why}");
         return;
     }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use tartan_kubernetes::{NAMESPACE, PLAIN, RunningPod};
+use tartan_kubernetes::{PLAIN, RunningPod};
 use tartan_scenarios::envoy::{Caller, Pki, VERSIONS, cached, config};
 use tartan_scenarios::wait_until;
 
@@ -42,9 +42,6 @@ impl Mesh<'_> {
         let is_it = |definition: &&Value| definition["metadata"]["name"] == POLICIES;
         cluster.apply(&definitions.iter().find(is_it).unwrap().to_string()).unwrap();
         mesh.set(&json!(true)).unwrap();
-        // Agents look for a kind that was not there after ever longer pauses, and at their start.
-        cluster.ok(&["rollout", "restart", "daemonset/tartan", "--namespace", NAMESPACE]);
-        cluster.wait_for_network().unwrap();
         mesh
     }
 

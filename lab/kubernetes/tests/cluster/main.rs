@@ -1,4 +1,4 @@
-//! Tartan on a cluster with real kubelets, as people run it. The tests share the cluster and leave it as they found it.
+//! Tartan on a cluster with real kubelets, as people run it. The tests share the cluster and leave it healthy, with the same preset.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -7,6 +7,7 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod absence;
 mod apps;
 #[path = "../common/mod.rs"]
 mod common;
@@ -15,4 +16,7 @@ mod metrics;
 mod outage;
 mod restarts;
 mod rights;
+mod runtime_files;
+mod sandboxes;
 mod static_pods;
+mod upgrades;

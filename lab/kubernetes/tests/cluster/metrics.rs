@@ -1,8 +1,6 @@
 //! Metrics at the nodes' addresses, which a container without rights on its node passes on.
 
-use tartan_scenarios::wait_until;
-
-use crate::common::{PATIENCE, Shared};
+use crate::common::Shared;
 
 /// Where the node `n1` serves them. Its certificate is of no authority.
 const SERVER: [&str; 2] = ["--server=https://172.30.0.2:8476", "--insecure-skip-tls-verify"];
@@ -36,15 +34,10 @@ fn metrics_are_served_to_those_whom_the_api_allows() {
     install(&["--set", "metrics=true"]);
     cluster.apply(ACCOUNTS).unwrap();
     let read = |account: &str| {
-        let mut secret = String::new();
-        wait_until("the account has a token", PATIENCE, || {
-            let name = "--output=jsonpath={.secrets[0].name}";
-            secret = accounts.ok(&["get", "serviceaccount", account, name]);
-            !secret.is_empty()
-        });
-        let text = "--output=go-template={{.data.token | base64decode}}";
-        let token = format!("--token={}", accounts.ok(&["get", "secret", &secret, text]));
-        cluster.kubectl(&[&SERVER[..], &[token.as_str(), "get", "--raw", "/metrics"]].concat())
+        let token = format!("--token={}", accounts.ok(&["create", "token", account]).trim());
+        // Without the administrator's certificate.
+        let token = [token.as_str(), "--kubeconfig=/dev/null"];
+        cluster.kubectl(&[&SERVER[..], &token, &["get", "--raw", "/metrics"]].concat())
     };
     let [allowed, refused] = ["reader", "default"].map(read);
     cluster.ok(&["delete", "clusterrole,clusterrolebinding", "reader-of-metrics"]);

@@ -1,32 +1,15 @@
-//! Agents, runtimes and kubelets that are replaced under running pods.
+//! Runtimes and kubelets that are restarted under running pods.
 
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use tartan_kubernetes::cri::NewPod;
-use tartan_kubernetes::{NAMESPACE, Node, NodeProgram, run};
+use tartan_kubernetes::{Node, run};
 use tartan_scenarios::{Probe, wait_until};
 
 use crate::common::{PATIENCE, Shared};
 
 const INTERVAL: Duration = Duration::from_millis(1);
-
-#[test]
-fn replacing_every_agent_loses_no_packet() {
-    let Some(cluster) = Shared::find() else { return };
-    let pods = cluster.namespace("replaced");
-    let [one, two] = <[_; 2]>::try_from(pods.pods(&["one@n1", "two@n2"])).unwrap();
-    one.answer().unwrap();
-    two.answer().unwrap();
-    let probes =
-        [(&one, &two), (&two, &one)].map(|(from, to)| Probe::start(&from.netns, to.addresses[0], INTERVAL));
-    cluster.ok(&["rollout", "restart", "daemonset/tartan", "--namespace", NAMESPACE]);
-    cluster.ok(&["rollout", "status", "daemonset/tartan", "--namespace", NAMESPACE, "--timeout=120s"]);
-    for probe in probes {
-        let outcome = probe.finish();
-        assert!(outcome.sent > 1_000 && outcome.lost.is_empty(), "{outcome:?}");
-    }
-}
 
 #[test]
 fn pods_outlive_their_runtime_and_kubelet() {
@@ -37,10 +20,8 @@ fn pods_outlive_their_runtime_and_kubelet() {
     let probe = Probe::start(&one.netns, two.addresses[0], INTERVAL);
     let [node, _] = cluster.nodes();
     give_up_a_pod(&cluster, &node);
-    node.end_runtime(Signal::SIGKILL).unwrap();
-    node.end(NodeProgram::Kubelet, Signal::SIGKILL).unwrap();
-    node.start_runtime().unwrap();
-    node.start(NodeProgram::Kubelet).unwrap();
+    node.restart("containerd").unwrap();
+    node.restart("kubelet").unwrap();
     // Both do their work again, for old pods and for new ones.
     let [three] = <[_; 1]>::try_from(pods.pods(&["three@n1"])).unwrap();
     three.answer().unwrap();

@@ -1,15 +1,18 @@
 //! The cluster that tests share, and questions to its pods.
 #![allow(dead_code, reason = "no test program needs all of it")]
 
+pub(crate) mod apps;
+
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::ops::Deref;
 use std::path::Path;
 use std::time::Duration;
 
+use serde_json::Value;
 use tartan_kubernetes::proxy::{Faults, Proxy};
-use tartan_kubernetes::{Cache, Cluster, PLAIN, Part, RunningPod};
-use tartan_scenarios::{Lock, inside, lock, wait_until};
+use tartan_kubernetes::{Cache, Cluster, Families, NAMESPACE, Options, PLAIN, RunningPod};
+use tartan_scenarios::{Lock, holds_within, inside, lock, wait_until};
 
 /// Names the cluster, which `cargo xtask test` brings up and takes down. Without it each test has one of its own.
 const SHARED: &str = "TARTAN_KUBERNETES";
@@ -26,30 +29,127 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// The cluster; None if it cannot be had here, which is said.
+    /// Returns the cluster with the preset canal and both families, or `None` if clusters cannot run here.
     pub(crate) fn find() -> Option<Shared> {
-        Shared::with_preset("canal")
+        let shared = Shared::start(
+            std::env::var(SHARED).ok(),
+            Options { family: Families::Dual, ..Options::default() },
+        )?;
+        // A test before this one may have uninstalled it.
+        if shared.kubectl(&["get", "--namespace", NAMESPACE, "daemonset", "tartan"]).is_err() {
+            shared.installed(&["--preset", "canal"]);
+        }
+        Some(shared)
     }
 
-    /// Finds the cluster as [`Shared::find`] does, and installs this preset if the cluster has no network.
-    pub(crate) fn with_preset(preset: &str) -> Option<Shared> {
+    /// Returns a cluster without a network that no other test uses.
+    pub(crate) fn bare(options: Options) -> Option<Shared> {
+        Shared::start(None, options)
+    }
+
+    fn start(shared: Option<String>, options: Options) -> Option<Shared> {
         let cache = Cache::of_user().unwrap();
-        if let Some(why) = cache.lacks(&[Part::Runtimes, Part::Kubernetes]) {
+        if let Some(why) = cache.lacks() {
             println!("SKIPPED: {why}");
             return None;
         }
         let lock = lock();
-        let shared = std::env::var(SHARED).ok();
         let name = shared.clone().unwrap_or_else(|| format!("kubernetes-{}", std::process::id()));
         let name = name.parse().unwrap();
-        let cluster = Cluster::find(&name, &cache).map_or_else(|| Cluster::up(&name, &cache), Ok);
+        let cluster = Cluster::find(&name, &cache).map_or_else(|| Cluster::up(&name, &cache, options), Ok);
         let cluster = cluster.unwrap_or_else(|error| panic!("{error:#}"));
-        let shared = Shared { cluster, is_ours: shared.is_none(), _lock: lock };
-        // A test before this one may have uninstalled it.
-        if shared.kubectl(&["get", "--namespace=tartan-system", "daemonset", "tartan"]).is_err() {
-            shared.install(&["--preset", preset]).unwrap_or_else(|error| panic!("{error:#}"));
-        }
-        Some(shared)
+        Some(Shared { cluster, is_ours: shared.is_none(), _lock: lock })
+    }
+
+    /// Applies the manifest with these flags, and waits for all agents.
+    #[track_caller]
+    pub(crate) fn installed(&self, flags: &[&str]) {
+        self.install(flags).unwrap_or_else(|error| panic!("{error:#}"));
+    }
+
+    /// Runs `kubectl … --output=json`, and returns its output whatever the exit code.
+    #[track_caller]
+    pub(crate) fn json(&self, words: &[&str]) -> Value {
+        let output = self.control().kubectl(words).arg("--output=json").output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    /// Waits until a node's status has a condition, and returns whether the node is healthy, and the condition's message.
+    #[track_caller]
+    pub(crate) fn condition(&self, node: &str, code: &str) -> (bool, String) {
+        let mut found = None;
+        wait_until(&format!("{node} reports {code}"), PATIENCE, || {
+            let status = &self.json(&["tartan", "status"])[node];
+            let condition =
+                status["conditions"].as_array().into_iter().flatten().find(|it| it["code"] == code);
+            found =
+                condition.map(|it| (status["healthy"] == true, it["message"].as_str().unwrap().to_owned()));
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// Waits until all nodes are healthy and have no warning, except that the kernel lacks IPsec.
+    #[track_caller]
+    pub(crate) fn wait_until_well(&self) {
+        let mut status = Value::Null;
+        let is_well = holds_within(PATIENCE, || {
+            status = self.json(&["tartan", "status"]);
+            let is_well = |conditions: &Vec<Value>| conditions.iter().all(|it| it["code"] == "IpsecUnusable");
+            self.all_nodes()
+                .iter()
+                .all(|node| status[node.name()]["conditions"].as_array().is_some_and(is_well))
+        });
+        assert!(is_well, "{status:#}");
+    }
+
+    /// Deletes the pod of a node's agent, which the DaemonSet then replaces.
+    #[track_caller]
+    pub(crate) fn replace_agent(&self, node: &str) {
+        self.ok(&[
+            "delete",
+            "pods",
+            "--namespace",
+            NAMESPACE,
+            &format!("--field-selector=spec.nodeName={node}"),
+        ]);
+    }
+
+    /// Changes the `spec` of the network, as `kubectl edit` does.
+    #[track_caller]
+    pub(crate) fn edit_network(&self, spec: &Value) {
+        self.ok(&[
+            "patch",
+            "clusternetwork",
+            "default",
+            "--type=merge",
+            "--patch",
+            &format!(r#"{{"spec":{spec}}}"#),
+        ]);
+    }
+
+    /// Returns the `spec` of the network.
+    pub(crate) fn network(&self) -> Value {
+        self.json(&["get", "clusternetwork", "default"])["spec"].take()
+    }
+
+    /// Creates the Secret for encryption with the commands of the guide.
+    pub(crate) fn create_password(&self) {
+        let file = self.control().folder().join("password");
+        let mut command = std::process::Command::new(tartan_kubernetes::programs().unwrap().join("tartan"));
+        tartan_kubernetes::run(command.args(["mesh", "password"]).arg(&file)).unwrap();
+        let from = format!("--from-file={}", file.display());
+        self.ok(&["--namespace", NAMESPACE, "create", "secret", "generic", "encryption", &from]);
+    }
+
+    /// Waits until traffic between all nodes is encrypted.
+    #[track_caller]
+    pub(crate) fn wait_until_encrypted(&self) {
+        wait_until("all peers are encrypted", PATIENCE, || {
+            let peers = self.json(&["tartan", "peers"]);
+            let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
+            rows.filter(|row| row["sealed"] == true).count() == 6
+        });
     }
 
     /// `kubectl …`, which must succeed.
@@ -82,7 +182,7 @@ impl Drop for Shared {
             let pods = self.kubectl(&["get", "pods", "--all-namespaces", "--output=wide"]);
             eprintln!("{}", pods.unwrap_or_default());
             let agents = ["--namespace=tartan-system", "--selector=app.kubernetes.io/name=tartan"];
-            let log = self.kubectl(&[&["logs", "--tail=20"][..], &agents].concat());
+            let log = self.kubectl(&[&["logs", "--tail=20", "--prefix"][..], &agents].concat());
             eprintln!("{}", log.unwrap_or_default());
             // The next test wants an API server that answers.
             let mended = Proxy::at(&self.control().folder()).set(Faults::default());
@@ -91,6 +191,15 @@ impl Drop for Shared {
         if self.is_ours {
             Cluster::down(self.name()).map_or_else(|error| eprintln!("{error:#}"), drop);
         }
+    }
+}
+
+/// Runs a function when it is dropped, so that a test that fails still restores the shared cluster.
+pub(crate) struct Restore<F: FnMut()>(pub(crate) F);
+
+impl<F: FnMut()> Drop for Restore<F> {
+    fn drop(&mut self) {
+        (self.0)();
     }
 }
 
@@ -123,7 +232,7 @@ impl Namespace<'_> {
         let namespace = self.name;
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, namespace: {namespace}, labels: {{app: {name}}}}}\nspec:\n  \
-             nodeName: {node}\n  terminationGracePeriodSeconds: 5\n  containers: [{{name: c, image: '{PLAIN}'}}]\n"
+             nodeName: {node}\n  terminationGracePeriodSeconds: 1\n  containers: [{{name: c, image: '{PLAIN}'}}]\n"
         )
     }
 

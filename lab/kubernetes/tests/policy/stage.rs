@@ -40,7 +40,7 @@ pub(crate) struct Stage {
 }
 
 impl Place {
-    /// This cluster has IPv4 only.
+    /// Stories use the primary family.
     pub(crate) fn address(&self, _: Family) -> IpAddr {
         self.address[0]
     }
@@ -88,7 +88,7 @@ impl Stage {
     pub(crate) fn range(&self, name: &str) -> String {
         match name {
             "everything" => Cidr::everything(Family::Ipv4).to_string(),
-            "pods" => PODS.to_owned(),
+            "pods" => PODS[0].to_owned(),
             name => Cidr::host(self.place(name).known_as).to_string(),
         }
     }
@@ -158,7 +158,7 @@ fn pod(name: &str) -> Value {
         "metadata": {"name": short, "namespace": namespace, "labels": {"pod": short}},
         "spec": {
             "nodeName": world::node_of(short),
-            "terminationGracePeriodSeconds": 5,
+            "terminationGracePeriodSeconds": 1,
             "containers": [{"name": "c", "image": PLAIN, "ports": named.collect::<Vec<_>>()}],
         },
     })

@@ -14,7 +14,7 @@ const CATCH_UP: Duration = Duration::from_secs(5);
 /// Set by `cargo xtask soak`, which tells all stories.
 const ALL: &str = "TARTAN_ALL_STORIES";
 /// What a short run tells: of each kind one.
-const CHOSEN: [&str; 10] = [
+const CHOSEN: [&str; 11] = [
     "allow-all",
     "block-except",
     "both-ends-have-to-allow",
@@ -24,11 +24,11 @@ const CHOSEN: [&str; 10] = [
     "namespace-relabelled",
     "peer-relabelled",
     "policy-updated",
+    "port-range",
     "port-udp",
 ];
-/// What stories begin with that are not told here: this API server drops `endPort`, which is newer, and has no definitions of
-/// other policies than its own.
-const UNKNOWN: [&str; 4] = ["port-range", "calico-", "cnp-", "istio-"];
+/// The prefixes of stories that are not told here: the cluster has no definitions of other policies than its own.
+const UNKNOWN: [&str; 3] = ["calico-", "cnp-", "istio-"];
 
 #[test]
 fn stories_end_as_they_say_in_kubernetes() {

@@ -16,7 +16,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use tartan_kubernetes::{Agents, Cache, Part, Setup};
+use tartan_kubernetes::{Agents, Cache, Release, Setup};
 use tartan_scenarios::{KernelBefore, Lab, figures, inside, lock};
 use tartan_store_kube::{KubeClient, KubeConfig};
 
@@ -36,8 +36,8 @@ const LOOK: Duration = Duration::from_millis(100);
 #[ignore = "a benchmark: cargo xtask bench"]
 fn scale() {
     let cache = Cache::of_user().unwrap();
-    let version = cache.newest_server();
-    if let Some(why) = cache.lacks(&[Part::Runtimes, version]) {
+    let version = Release::Current;
+    if let Some(why) = cache.lacks() {
         println!("SKIPPED: {why}");
         return;
     }

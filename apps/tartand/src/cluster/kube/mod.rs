@@ -3,6 +3,7 @@
 //! Watches report on the client's thread, and one more thread writes. An agent whose API server is away goes on with all that it
 //! knows.
 
+mod acceptance;
 mod backends;
 mod blocks;
 mod connection;
@@ -17,6 +18,7 @@ mod reader;
 mod resources;
 mod services;
 mod twins;
+mod unreadable;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -38,13 +40,14 @@ use tracing::{error, warn};
 use crate::cluster::entry::not_found;
 use crate::cluster::{
     ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, NodeHealth, Removal,
-    ServiceTargets, Unconfirmed,
+    ServiceTargets, Unconfirmed, Verdict,
 };
 use crate::node::Identity;
 use crate::reply::{error_chain, failure};
 use connection::Connection;
 use members::Heartbeats;
 use nodes::{Nodes, StateOutcome};
+use notices::Notice;
 use reader::SharedReader;
 use services::{Service, ServiceEndpoints};
 use twins::Twins;
@@ -235,6 +238,12 @@ impl ClusterBackend for KubeCluster {
 
     fn show_health(&self, health: NodeHealth) {
         self.write(Write::Health(health));
+    }
+
+    fn show_verdict(&self, verdict: Verdict) {
+        if self.reader.lock().speaks_about(&verdict.uid) {
+            self.write(Write::Word(Notice::Verdict(Box::new(verdict))));
+        }
     }
 
     fn stop(&self) {

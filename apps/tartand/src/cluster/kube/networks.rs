@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use serde_json::{Map, Value};
+use tartan_objects::object::ObjectKind;
 use tartan_store_kube::{KubeClient, KubeError};
 
 use crate::cluster::kube::resources;
@@ -19,7 +20,7 @@ impl Networks {
     pub(super) fn observe(&mut self, name: String, network: Option<Value>) {
         self.lost.remove(&name);
         match network {
-            Some(network) => drop(self.written.insert(name, network)),
+            Some(network) => drop(self.written.insert(name, as_written(network))),
             None => drop(self.written.remove(&name)),
         }
     }
@@ -43,5 +44,44 @@ impl Networks {
             self.lost.remove(&name);
         }
         Ok(())
+    }
+}
+
+/// Removes from an object what the API server and agents have added, so that it can be created again.
+fn as_written(mut object: Value) -> Value {
+    let kind = ObjectKind::ClusterNetwork;
+    let mut metadata = Map::new();
+    for key in ["name", "labels", "annotations"] {
+        if let Some(value) = object.get("metadata").and_then(|metadata| metadata.get(key)) {
+            metadata.insert(key.into(), value.clone());
+        }
+    }
+    if let Some(object) = object.as_object_mut() {
+        object.remove("status");
+        // Lists leave these two out.
+        object.insert("apiVersion".into(), kind.api_version().into());
+        object.insert("kind".into(), kind.name().into());
+        object.insert("metadata".into(), metadata.into());
+    }
+    object
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_network_is_created_again_as_it_was_written() {
+        let metadata = json!({"name": "default", "uid": "u", "resourceVersion": "7", "labels": {"a": "b"}});
+        let served = json!({"metadata": metadata, "spec": {"mtu": 1400}, "status": {"conditions": []}});
+        let expected = json!({
+            "apiVersion": "tartan.dev/v1alpha1",
+            "kind": "ClusterNetwork",
+            "metadata": {"name": "default", "labels": {"a": "b"}},
+            "spec": {"mtu": 1400},
+        });
+        assert_eq!(as_written(served), expected);
     }
 }

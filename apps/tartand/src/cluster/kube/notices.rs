@@ -11,9 +11,9 @@ use tartan_objects::apiserver::{KubeNode, NodeState, StatusCondition, Truth};
 use tartan_objects::object::ObjectKind;
 use tartan_store_kube::{KubeClient, KubeError};
 
-use crate::cluster::NodeHealth;
-use crate::cluster::kube::object::{ACCEPTED, Subject};
-use crate::cluster::kube::resources;
+use crate::cluster::kube::object::Subject;
+use crate::cluster::kube::{acceptance, resources};
+use crate::cluster::{NodeHealth, Verdict};
 use crate::node::random_u64;
 use crate::state::time_of;
 
@@ -27,6 +27,8 @@ const SPREAD_MS: u64 = 2000;
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// The reason that Calico's agent gives in it when it ends, and that nobody takes back where Calico is removed.
 const LEFT_BY_CALICO: &str = "CalicoIsDown";
+/// The field manager of verdicts. With the usual one, an agent of an earlier release would remove the last accepted version.
+const VERDICT_MANAGER: &str = "tartand-verdict";
 /// The condition of a NodeState.
 const READY: &str = "Ready";
 /// The longest message of an event (Kubernetes API, events.k8s.io/v1).
@@ -43,12 +45,21 @@ pub(super) struct Notices {
     cleared: Option<String>,
     /// Objects to write about, by uid.
     words: BTreeMap<String, Word>,
+    /// The last verdict that this agent has published, by uid. Agents that disagree must not overwrite each other for ever.
+    verdicts: BTreeMap<String, (i64, bool)>,
 }
 
 struct Word {
-    subject: Subject,
-    complaint: Option<String>,
+    notice: Notice,
     due: Instant,
+}
+
+/// Something to write about an object.
+pub(super) enum Notice {
+    /// An object of policies is not understood, and why.
+    Complaint(Subject, String),
+    /// Whether a ClusterNetwork is accepted.
+    Verdict(Box<Verdict>),
 }
 
 impl Notices {
@@ -68,13 +79,20 @@ impl Notices {
     }
 
     /// Schedules a notice about an object, unless another agent has written it.
-    pub(super) fn take_word(&mut self, subject: Subject, complaint: Option<String>, now: Instant) {
-        if subject.is_answered {
-            self.words.remove(&subject.uid);
+    pub(super) fn take_word(&mut self, notice: Notice, now: Instant) {
+        let (uid, is_written) = match &notice {
+            Notice::Complaint(subject, _) => (subject.uid.clone(), false),
+            Notice::Verdict(verdict) => {
+                let is_own = self.verdicts.get(&verdict.uid) == Some(&summary(verdict));
+                (verdict.uid.clone(), verdict.is_published || is_own)
+            }
+        };
+        if is_written {
+            self.words.remove(&uid);
             return;
         }
         let due = now + Duration::from_millis(random_u64() % SPREAD_MS);
-        self.words.insert(subject.uid.clone(), Word { subject, complaint, due });
+        self.words.insert(uid, Word { notice, due });
     }
 
     /// Returns when there is something to write. A node's health needs a NodeState to be shown in.
@@ -111,8 +129,16 @@ impl Notices {
         let is_due = |(_, word): &(&String, &Word)| word.due <= now;
         while let Some(uid) = self.words.iter().find(is_due).map(|(uid, _)| uid.clone()) {
             let Some(word) = self.words.remove(&uid) else { break };
-            match say(client, &word) {
-                Err(error) if error.is_away() => {
+            let outcome = match &word.notice {
+                Notice::Complaint(subject, why) => complain(client, subject, why),
+                Notice::Verdict(verdict) => publish(client, verdict).map(|()| {
+                    self.verdicts.insert(uid.clone(), summary(verdict));
+                }),
+            };
+            match outcome {
+                Err(error)
+                    if error.refusal().is_none_or(|refusal| refusal.code == 429 || refusal.code >= 500) =>
+                {
                     self.words.insert(uid, word);
                     return Err(error);
                 }
@@ -170,7 +196,7 @@ impl Notices {
         };
         let condition = timed(condition, state.status.condition(READY));
         let name = &node.metadata.name;
-        let status = with_status("NodeState", name, &condition);
+        let status = with_status("NodeState", name, &[condition]);
         client.apply_status(&resources::node_states(), name, &status)?;
         let shown = self.shown.replace((reasons, now)).map(|(shown, _)| shown).unwrap_or_default();
         // An event that is lost is in the status.
@@ -184,22 +210,25 @@ impl Notices {
     }
 }
 
-/// Writes whether agents understand an object: into the status of a network, or an Event about an object of policies.
-fn say(client: &KubeClient, Word { subject, complaint, .. }: &Word) -> Result<(), KubeError> {
-    let Subject { kind, name, uid, generation, .. } = subject;
-    if *kind == ObjectKind::ClusterNetwork {
-        let reason = if complaint.is_none() { ACCEPTED } else { "NotUnderstood" };
-        let condition = StatusCondition {
-            kind: ACCEPTED.into(),
-            status: complaint.is_none().into(),
-            reason: reason.into(),
-            message: complaint.clone().unwrap_or_else(|| "agents serve it as it is written".into()),
-            observed_generation: Some(*generation),
-            ..StatusCondition::default()
-        };
-        let status = with_status("ClusterNetwork", name, &timed(condition, None));
-        return client.apply_status(&resources::cluster_networks(), name, &status);
-    }
+fn summary(verdict: &Verdict) -> (i64, bool) {
+    (verdict.generation, verdict.refusal.is_none())
+}
+
+/// Writes a verdict into the status of a network.
+fn publish(client: &KubeClient, verdict: &Verdict) -> Result<(), KubeError> {
+    let conditions: Vec<_> = acceptance::conditions(verdict).into_iter().map(|it| timed(it, None)).collect();
+    let name = verdict.name.as_str();
+    client.apply_status_as(
+        VERDICT_MANAGER,
+        &resources::cluster_networks(),
+        name,
+        &with_status("ClusterNetwork", name, &conditions),
+    )
+}
+
+/// Creates an Event about an object of policies that is not understood.
+fn complain(client: &KubeClient, subject: &Subject, why: &str) -> Result<(), KubeError> {
+    let Subject { kind, name, uid, generation } = subject;
     let in_namespace = name.split_once('/').map(|(place, name)| (Some(place), name));
     let (place, name) = in_namespace.unwrap_or((None, name.as_str()));
     let about = json!({
@@ -209,7 +238,6 @@ fn say(client: &KubeClient, Word { subject, complaint, .. }: &Word) -> Result<()
     let namespace = place.unwrap_or("default");
     // All agents use the same name, so that only one of them creates the Event.
     let metadata = json!({"name": format!("tartan-{uid}-{generation}"), "namespace": namespace});
-    let why = complaint.as_deref().unwrap_or_default();
     let effect = match kind {
         ObjectKind::NetworkPolicy => "it is not understood, so that the pods that it selects are isolated",
         _ => {
@@ -253,9 +281,9 @@ fn timed(condition: StatusCondition, before: Option<&StatusCondition>) -> Status
     StatusCondition { last_transition_time, ..condition }
 }
 
-/// Builds an object that only has a status with this condition.
-fn with_status(kind: &str, name: &str, condition: &StatusCondition) -> Value {
-    let status = json!({"conditions": [condition]});
+/// Builds an object that only has a status with these conditions.
+fn with_status(kind: &str, name: &str, conditions: &[StatusCondition]) -> Value {
+    let status = json!({"conditions": conditions});
     json!({"apiVersion": "tartan.dev/v1alpha1", "kind": kind, "metadata": {"name": name}, "status": status})
 }
 
@@ -339,18 +367,16 @@ mod tests {
     #[test]
     fn what_another_agent_has_said_is_not_said_again() {
         let (mut notices, now) = (Notices::default(), Instant::now());
-        let subject = |generation: i64, is_answered: bool| Subject {
-            kind: ObjectKind::ClusterNetwork,
-            name: "default".into(),
-            uid: "u".into(),
-            generation,
-            is_answered,
+        let verdict = |generation: i64, is_published: bool| {
+            let (name, uid) = ("default".parse().unwrap(), "u".into());
+            let verdict = Verdict { name, uid, generation, refusal: None, in_force: None, is_published };
+            Notice::Verdict(Box::new(verdict))
         };
-        notices.take_word(subject(1, false), None, now);
-        notices.take_word(subject(2, false), None, now);
+        notices.take_word(verdict(1, false), now);
+        notices.take_word(verdict(2, false), now);
         assert_eq!(notices.words.len(), 1, "only the last state matters");
         assert!(notices.due(true).is_some_and(|due| due < now + Duration::from_millis(SPREAD_MS)));
-        notices.take_word(subject(2, true), None, now);
+        notices.take_word(verdict(2, true), now);
         assert_eq!(notices.due(true), None);
     }
 

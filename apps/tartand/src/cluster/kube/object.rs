@@ -3,14 +3,11 @@
 use std::net::IpAddr;
 
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tartan_decide::Update;
-use tartan_objects::apiserver::{KubeMeta, KubeStatus, closed_object, closed_policy, read, read_pod};
+use tartan_objects::apiserver::{KubeMeta, closed_object, closed_policy, read, read_pod};
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::RawValue;
-
-/// The condition of a ClusterNetwork that says whether agents understand it.
-pub(super) const ACCEPTED: &str = "Accepted";
 
 /// An object as it was read.
 #[derive(Debug, Default)]
@@ -23,14 +20,12 @@ pub(super) struct ReadObject {
     pub(super) subject: Option<Subject>,
     /// The addresses of a Pod that runs.
     pub(super) addresses: Vec<IpAddr>,
-    /// A ClusterNetwork as it can be created again.
-    pub(super) written: Option<Value>,
 }
 
 /// Identifies an object that agents write a notice about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Subject {
-    /// Its kind, a ClusterNetwork or one of policies.
+    /// Its kind, one of policies.
     pub(super) kind: ObjectKind,
     /// Its name, behind its namespace and a slash if it lives in one.
     pub(super) name: String,
@@ -38,15 +33,11 @@ pub(super) struct Subject {
     pub(super) uid: String,
     /// Counts what people have changed of it.
     pub(super) generation: i64,
-    /// An agent has already written into its status whether this generation is understood.
-    pub(super) is_answered: bool,
 }
 
 #[derive(Deserialize)]
 struct Head {
     metadata: KubeMeta,
-    #[serde(default)]
-    status: KubeStatus,
 }
 
 /// Reads an object of a kind. A policy that is not understood is replaced by a stricter one, if it is known whom it is about.
@@ -66,46 +57,29 @@ pub(super) fn read_object(kind: ObjectKind, text: &RawValue) -> ReadObject {
             (closed.and_then(|object| Update::from_object(object).ok()), Some(complaint))
         }
     };
-    let is_network = kind == ObjectKind::ClusterNetwork;
     // Istio says itself what is wrong with its objects, and without a service mesh nobody asks for them here.
     let is_istios = kind == ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
     let is_policy = matches!(kind, ObjectKind::NetworkPolicy | ObjectKind::Policy(_)) && !is_istios;
     let is_closed = is_policy && complaint.is_some();
-    let subject = if is_network || is_closed { subject(kind, text) } else { None };
+    let subject = if is_closed { subject(kind, text) } else { None };
     let addresses = if kind == ObjectKind::Pod { addresses(text) } else { Vec::new() };
-    let written = is_network.then(|| as_written(kind, value()));
-    ReadObject { update, complaint, subject, addresses, written }
+    ReadObject { update, complaint, subject, addresses }
 }
 
-/// Removes from an object what the API server and agents have added, so that it can be created again.
-fn as_written(kind: ObjectKind, mut object: Value) -> Value {
-    let mut metadata = Map::new();
-    for key in ["name", "labels", "annotations"] {
-        if let Some(value) = object.get("metadata").and_then(|metadata| metadata.get(key)) {
-            metadata.insert(key.into(), value.clone());
-        }
-    }
-    if let Some(object) = object.as_object_mut() {
-        object.remove("status");
-        // Lists leave these two out.
-        object.insert("apiVersion".into(), kind.api_version().into());
-        object.insert("kind".into(), kind.name().into());
-        object.insert("metadata".into(), metadata.into());
-    }
-    object
-}
-
-/// The addresses that a Pod has while its containers run, and nobody has asked to delete it.
+/// The addresses that a Pod has while its containers run, and nobody has asked to delete it. Those of a pod on the node's
+/// network are not its own.
 fn addresses(text: &RawValue) -> Vec<IpAddr> {
-    let Ok(PodLife { metadata, status }) = serde_json::from_str(text.get()) else { return Vec::new() };
+    let Ok(PodLife { metadata, spec, status }) = serde_json::from_str(text.get()) else { return Vec::new() };
     let runs = status.phase.as_deref() == Some("Running") && metadata.deletion_timestamp.is_none();
-    let addresses = status.pod_ips.into_iter().flatten().filter(|_| runs);
+    let addresses = status.pod_ips.into_iter().flatten().filter(|_| runs && !spec.host_network);
     addresses.filter_map(|PodIp { ip }| ip.parse().ok()).collect()
 }
 
 #[derive(Deserialize)]
 struct PodLife {
     metadata: PodEnd,
+    #[serde(default)]
+    spec: PodNetwork,
     #[serde(default)]
     status: PodStatus,
 }
@@ -115,6 +89,12 @@ struct PodLife {
 struct PodEnd {
     #[serde(default)]
     deletion_timestamp: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodNetwork {
+    host_network: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -139,12 +119,10 @@ fn understand(kind: ObjectKind, value: Value) -> Result<Update, String> {
 }
 
 fn subject(kind: ObjectKind, text: &RawValue) -> Option<Subject> {
-    let Head { metadata, status } = serde_json::from_str(text.get()).ok()?;
+    let Head { metadata } = serde_json::from_str(text.get()).ok()?;
     let KubeMeta { name, namespace, uid, generation, .. } = metadata;
-    let answered = status.condition(ACCEPTED).and_then(|condition| condition.observed_generation);
-    let is_answered = answered.is_some_and(|answered| answered >= generation);
     let name = if namespace.is_empty() { name } else { format!("{namespace}/{name}") };
-    Some(Subject { kind, name, uid, generation, is_answered })
+    Some(Subject { kind, name, uid, generation })
 }
 
 #[cfg(test)]
@@ -169,33 +147,14 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_created_again_as_it_was_written() {
-        let text = r#"{"metadata":{"name":"default","uid":"u","resourceVersion":"7","labels":{"a":"b"}},
-            "spec":{"mtu":1400},"status":{"conditions":[]}}"#;
-        let written = read_text(ObjectKind::ClusterNetwork, text).written.unwrap();
-        let expected = serde_json::json!({
-            "apiVersion": "tartan.dev/v1alpha1",
-            "kind": "ClusterNetwork",
-            "metadata": {"name": "default", "labels": {"a": "b"}},
-            "spec": {"mtu": 1400},
-        });
-        assert_eq!(written, expected);
+    fn a_pod_on_the_nodes_network_has_no_addresses() {
+        let text = r#"{"metadata":{"name":"etcd","namespace":"kube-system"},"spec":{"hostNetwork":true},
+            "status":{"phase":"Running","podIPs":[{"ip":"172.30.0.1"}]}}"#;
+        assert!(read_text(ObjectKind::Pod, text).addresses.is_empty());
     }
 
     #[test]
-    fn people_learn_of_networks_and_of_policies_that_are_not_understood() {
-        let network = |status: &str| {
-            let text = format!(
-                r#"{{"metadata":{{"name":"default","uid":"u","generation":2}},"spec":{{}},"status":{status}}}"#
-            );
-            read_text(ObjectKind::ClusterNetwork, &text).subject.unwrap().is_answered
-        };
-        let answered = |generation: u8| {
-            format!(
-                r#"{{"conditions":[{{"type":"Accepted","status":"True","observedGeneration":{generation}}}]}}"#
-            )
-        };
-        assert!(!network("{}") && !network(&answered(1)) && network(&answered(2)));
+    fn people_learn_of_policies_that_are_not_understood() {
         let policy = |spec: &str| {
             let text =
                 format!(r#"{{"metadata":{{"name":"web","namespace":"shop","uid":"u"}},"spec":{spec}}}"#);

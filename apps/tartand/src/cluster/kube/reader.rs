@@ -5,10 +5,12 @@ use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tartan_decide::Update;
 use tartan_model::{NodeId, ObjectName, Vni};
-use tartan_objects::apiserver::{AddressBlock, KubeNode, NodeEndpoints, NodeState};
+use tartan_objects::apiserver::{AddressBlock, KubeNode, KubeStatus, NodeEndpoints, NodeState, Truth};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
 use tracing::warn;
@@ -16,17 +18,20 @@ use tracing::warn;
 use crate::cluster::kube::backends::Backends;
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
+use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject, read_object};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::services::{LocalServices, Service, ServiceEndpoints};
 use crate::cluster::kube::twins::Twins;
+use crate::cluster::kube::unreadable::Unreadable;
 use crate::cluster::kube::writer::{Follow, Write};
-use crate::cluster::kube::{flannel, is_of_cluster, resources};
-use crate::cluster::{ClusterCommand, ClusterEvent};
+use crate::cluster::kube::{acceptance, flannel, is_of_cluster, resources};
+use crate::cluster::{ClusterCommand, ClusterEvent, KubeFindings};
 use crate::node::Identity;
 
 /// Names of watches in [`Connection`], beside those of the kinds that people write.
 const NODE: &str = "the Node of this machine";
+const NETWORKS: &str = "ClusterNetworks";
 const STATES: &str = "NodeStates";
 const ENDPOINTS: &str = "NodeEndpoints";
 const BLOCKS: &str = "AddressBlocks";
@@ -51,9 +56,11 @@ pub(super) struct Reader {
     /// The initial sync is complete.
     is_synced: bool,
     /// Objects that are not understood, and why. Their last understood version stays in force.
-    unreadable: BTreeMap<String, String>,
+    unreadable: Unreadable,
+    /// The APIService of Calico's API server, while that is down.
+    unavailable_api: Option<String>,
     /// Notices about objects. Which agents write them is known only after the initial sync.
-    words: Vec<(Subject, Option<String>)>,
+    words: Vec<(Subject, String)>,
     nodes: Nodes,
     sources: AddressSources,
     /// Every API server since the start. One that stops takes its address back, and is to be reached when it starts again.
@@ -68,6 +75,12 @@ pub(super) struct Reader {
     /// The same, while there are nodes of flannel.
     flannel: Option<Vni>,
     node: Option<Box<KubeNode>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WithStatus {
+    status: KubeStatus,
 }
 
 /// A reader that the watches share.
@@ -90,7 +103,8 @@ impl SharedReader {
                 writes,
                 pending: BTreeSet::new(),
                 is_synced: false,
-                unreadable: BTreeMap::new(),
+                unreadable: Unreadable::default(),
+                unavailable_api: None,
                 words: Vec::new(),
                 nodes: Nodes::new(identity.clone()),
                 sources: AddressSources::default(),
@@ -126,7 +140,8 @@ impl SharedReader {
         add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
         add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
         add(FLANNEL, self.follow(FLANNEL, resources::nodes_without_agent(), Reader::take_flannel));
-        for kind in ObjectKind::ALL {
+        add(NETWORKS, self.follow(NETWORKS, resources::cluster_networks(), Reader::take_network));
+        for kind in ObjectKind::ALL.into_iter().filter(|kind| *kind != ObjectKind::ClusterNetwork) {
             let Some(resource) = resources::of_kind(kind, &name) else { continue };
             add(kind.words().first().copied().unwrap_or_default(), self.follow_objects(kind, resource));
         }
@@ -140,6 +155,34 @@ impl SharedReader {
             }
         }
         follows.into_iter().for_each(|follow| follow(client));
+        self.follow_definitions(client);
+    }
+
+    /// Follows which kinds the API server has. The agent works without that, as under the rights of an earlier manifest.
+    fn follow_definitions(&self, client: &KubeClient) {
+        let connection = self.lock().connection.clone();
+        let report = move |event: Event<()>| {
+            if let Event::Failed(why) = event {
+                warn!("a kind that is defined later may be noticed only after five minutes: {why}");
+            }
+            connection.is_open()
+        };
+        client.watch_definitions(resources::definitions(), |_| (), report);
+        let is_down = |object: &RawValue| {
+            let status = serde_json::from_str::<WithStatus>(object.get()).unwrap_or_default().status;
+            status.condition("Available").is_some_and(|available| available.status == Truth::False)
+        };
+        let reader = self.clone();
+        client.watch_definitions(resources::calico_api_service(), is_down, move |event| {
+            let mut reader = reader.lock();
+            match event {
+                Event::Put(name, is_down) => reader.unavailable_api = is_down.then_some(name),
+                Event::Deleted(_) => reader.unavailable_api = None,
+                _ => {}
+            }
+            reader.report_sync_state();
+            reader.connection.is_open()
+        });
     }
 
     /// Follows objects of one type.
@@ -196,6 +239,11 @@ impl Reader {
         self.nodes.ids()
     }
 
+    /// Returns true if this agent is one of the few that write about the object with this uid.
+    pub(super) fn speaks_about(&self, uid: &str) -> bool {
+        self.nodes.speaks_about(uid)
+    }
+
     /// Takes in an event of a part; returns whether the agent still listens.
     fn take<T>(
         &mut self,
@@ -224,7 +272,7 @@ impl Reader {
                     self.write(Write::Command(ClusterCommand::ClaimBlock(claim)));
                 }
             }
-            _ if ObjectKind::ClusterNetwork.words().contains(&part) => {
+            NETWORKS => {
                 self.write(Write::LostNetwork(name.into()));
             }
             _ => {}
@@ -238,13 +286,17 @@ impl Reader {
         }
     }
 
-    /// Reports the initial sync once all lists are complete and every object of an administrator is understood.
+    /// Reports the initial sync once all lists are complete and every object that a network depends on is understood.
     fn report_sync_state(&mut self) {
         if !self.pending.is_empty() {
             return;
         }
-        self.report(ClusterEvent::Unreadable(self.unreadable.values().cloned().collect()));
-        if self.unreadable.is_empty() && !std::mem::replace(&mut self.is_synced, true) {
+        let (used, unused_objects) = self.unreadable.split();
+        let is_complete = used.is_empty();
+        self.report(ClusterEvent::Unreadable(used));
+        let unavailable_api = self.unavailable_api.clone();
+        self.report(ClusterEvent::Findings(KubeFindings { unused_objects, unavailable_api }));
+        if is_complete && !std::mem::replace(&mut self.is_synced, true) {
             self.write(Write::Synced);
             self.connection.confirm();
             self.report(ClusterEvent::Synced);
@@ -256,7 +308,7 @@ impl Reader {
         if self.is_synced {
             for (subject, complaint) in std::mem::take(&mut self.words) {
                 if self.nodes.speaks_about(&subject.uid) {
-                    self.write(Write::Word(subject, complaint));
+                    self.write(Write::Word(Notice::Complaint(subject, complaint)));
                 }
             }
         }
@@ -294,6 +346,7 @@ impl Reader {
                     self.update([Update::OwnLabels(labels)]);
                 }
                 self.update([Update::PodCidrs(node.pod_cidrs())]);
+                self.report(ClusterEvent::RuntimeError(node.network_error().map(str::to_owned)));
             }
         }
         self.node = node.map(Box::new);
@@ -424,44 +477,63 @@ impl Reader {
         }
     }
 
-    fn take_object(&mut self, kind: ObjectKind, name: &str, read: Option<ReadObject>) {
-        let key = format!("{kind} {name}");
-        let was_unreadable = self.unreadable.remove(&key).is_some();
-        let ReadObject { update, complaint, subject, addresses, written } = read.unwrap_or_default();
-        if kind == ObjectKind::ClusterNetwork {
-            self.write(Write::Network(name.into(), written));
+    fn take_network(&mut self, name: &str, object: Option<Value>) {
+        let proposal = object.as_ref().map(acceptance::proposal);
+        self.write(Write::Network(name.into(), object));
+        // Either version may come into force.
+        let versions = proposal.iter().flat_map(|proposal| {
+            proposal.written.iter().chain(proposal.last_accepted.iter().map(|accepted| &accepted.network))
+        });
+        let versions: Vec<_> = versions.filter_map(|network| network.resolve().ok()).collect();
+        if versions.iter().any(|network| network.service_mesh) {
+            self.follow_services_of_mesh();
         }
+        if let Some(network) = versions.last().filter(|network| is_of_cluster(&network.name)) {
+            self.vni = Some(network.vxlan.vni);
+            self.note_flannel();
+        }
+        // Without any version of their network, an agent that starts would shut pods down. A first version has no pods.
+        let edited = proposal.as_ref().filter(|proposal| proposal.generation != 1 || name == "default");
+        let complaint = edited.and_then(|proposal| proposal.written.as_ref().err());
+        let blocks = complaint.filter(|_| versions.is_empty() && !self.is_synced).map(String::as_str);
+        let has_changed = self.unreadable.note(ObjectKind::ClusterNetwork, name, blocks)
+            | self.unreadable.note_fabric(name, versions.iter().any(|network| network.bgp.is_some()));
+        if let Ok(name) = name.parse() {
+            self.report(ClusterEvent::ProposedNetwork(name, proposal));
+        }
+        if has_changed {
+            self.report_sync_state();
+        }
+    }
+
+    fn take_object(&mut self, kind: ObjectKind, name: &str, read: Option<ReadObject>) {
+        let ReadObject { update, complaint, subject, addresses } = read.unwrap_or_default();
         if let (ObjectKind::Pod, Ok(pod)) = (kind, name.parse()) {
             self.update([Update::RunningPod(pod, addresses)]);
         }
         if let Some(why) = &complaint {
-            warn!("{key} is not understood: {why}");
-            // Ordinary users write pods and policies, and must not be able to stop the sync of nodes.
-            if is_of_administrators(kind) {
-                self.unreadable.insert(key.clone(), format!("{key} is not understood: {why}"));
+            warn!("{kind} {name} is not understood: {why}");
+        }
+        // Ordinary users write pods and policies, and must not be able to stop the sync of nodes.
+        let has_changed =
+            is_of_administrators(kind) && self.unreadable.note(kind, name, complaint.as_deref());
+        if matches!(&update, Some(Update::Object(_, Some(object))) if announces_services(object)) {
+            self.follow_services();
+        }
+        let deletion = || ObjectKey::new(kind, name).filter(|_| complaint.is_none()).map(Update::deleted);
+        match (update.or_else(deletion), name.parse()) {
+            (Some(Update::Object(_, object)), Ok(name)) if kind == ObjectKind::IpPool => {
+                let pool = match object.as_deref() {
+                    Some(Object::IpPool(pool)) => Some(pool.clone()),
+                    _ => None,
+                };
+                self.report(ClusterEvent::ProposedPool(name, pool));
             }
+            (update, _) => self.update(update),
         }
-        if matches!(&update, Some(Update::Network(_, Some(network))) if network.service_mesh) {
-            self.follow_services_of_mesh();
-        }
-        match &update {
-            Some(Update::Network(name, Some(network))) if is_of_cluster(name) => {
-                self.vni = Some(network.vxlan.vni);
-                self.note_flannel();
-            }
-            Some(Update::Object(_, Some(object))) if announces_services(object) => {
-                self.follow_services();
-            }
-            _ => {}
-        }
-        match update {
-            Some(update) => self.update([update]),
-            None if complaint.is_none() => self.update(ObjectKey::new(kind, name).map(Update::deleted)),
-            None => {}
-        }
-        self.words.extend(subject.map(|subject| (subject, complaint)));
+        self.words.extend(subject.zip(complaint));
         self.pass_words_on();
-        if was_unreadable || self.unreadable.contains_key(&key) {
+        if has_changed {
             self.report_sync_state();
         }
     }
@@ -488,7 +560,7 @@ impl Reader {
         if self.backends.are_needed() {
             self.follow_service_endpoints();
         }
-        self.words.extend(subject.map(|subject| (subject, complaint)));
+        self.words.extend(subject.zip(complaint));
         self.pass_words_on();
     }
 }
@@ -532,8 +604,7 @@ mod tests {
         let followed = |has_mesh: bool| {
             let spec = format!(r#"{{"preset":"canal","serviceMesh":{has_mesh}}}"#);
             let text = format!(r#"{{"metadata":{{"name":"default"}},"spec":{spec}}}"#);
-            let network = read_object(ObjectKind::ClusterNetwork, serde_json::from_str(&text).unwrap());
-            reader.lock().take_object(ObjectKind::ClusterNetwork, "default", Some(network));
+            reader.lock().take_network("default", serde_json::from_str(&text).unwrap());
             tasks.try_iter().filter(|task| matches!(task, Write::Follow(_))).count()
         };
         assert_eq!([false, true, true].map(followed), [0, 1, 0]);

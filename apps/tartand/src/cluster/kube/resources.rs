@@ -53,6 +53,17 @@ pub(super) fn api_servers() -> Resource {
     service_endpoints().in_namespace("default").with_field("metadata.name", "kubernetes").optional()
 }
 
+/// The definitions of custom kinds. Only their names matter.
+pub(super) fn definitions() -> Resource {
+    Resource::builtin("/apis/apiextensions.k8s.io/v1", "customresourcedefinitions").metadata_only().optional()
+}
+
+/// The object that leads requests for `projectcalico.org/v3` to Calico's API server, or to custom kinds.
+pub(super) fn calico_api_service() -> Resource {
+    let services = Resource::builtin("/apis/apiregistration.k8s.io/v1", "apiservices");
+    services.with_field("metadata.name", "v3.projectcalico.org").optional()
+}
+
 pub(super) fn node_states() -> Resource {
     Resource::custom(TARTAN, "nodestates")
 }
@@ -80,7 +91,10 @@ pub(super) fn of_policies(kind: PolicyObjectKind) -> Vec<(Group, Resource)> {
             let [new, old] = ISTIO;
             vec![(Group::New, optional(new).or_in(old, plural))]
         }
-        _ => [Group::New, Group::Old].into_iter().zip(CALICO.map(optional)).collect(),
+        _ => {
+            let [new, old] = CALICO;
+            vec![(Group::New, optional(new).stored_in(old)), (Group::Old, optional(old))]
+        }
     }
 }
 
@@ -98,9 +112,9 @@ pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
         ObjectKind::IpamConfiguration => {
             // Its plural has changed.
             let resource = Resource::custom(new, "ipamconfigurations").or_in(new, "ipamconfigs");
-            Some(resource.or_in(old, "ipamconfigs").optional())
+            Some(resource.or_in(old, "ipamconfigs").stored_in(old).optional())
         }
-        _ => Some(Resource::custom(new, kind.plural()).or_in(old, kind.plural()).optional()),
+        _ => Some(Resource::custom(new, kind.plural()).or_in(old, kind.plural()).stored_in(old).optional()),
     }
 }
 

@@ -17,8 +17,7 @@ use crate::cluster::kube::blocks::{BlockTask, Blocks};
 use crate::cluster::kube::connection::Connection;
 use crate::cluster::kube::networks::Networks;
 use crate::cluster::kube::nodes::AddressSources;
-use crate::cluster::kube::notices::Notices;
-use crate::cluster::kube::object::Subject;
+use crate::cluster::kube::notices::{Notice, Notices};
 use crate::cluster::kube::own::OwnObjects;
 use crate::cluster::kube::{flannel, resources};
 use crate::cluster::{ClusterCommand, ClusterEvent, LeaveDecision, NodeHealth};
@@ -47,7 +46,7 @@ pub(super) enum Write {
     State(Option<Box<NodeState>>),
     /// This node's NodeEndpoints as the API server has it.
     Endpoints(Option<NodeEndpoints>),
-    /// A ClusterNetwork as it was written, or that it was deleted.
+    /// A ClusterNetwork as the API server has it, or that it was deleted.
     Network(String, Option<Value>),
     /// A ClusterNetwork that was deleted with the definition of its kind.
     LostNetwork(String),
@@ -59,8 +58,8 @@ pub(super) enum Write {
     Flannel(Option<Vni>),
     /// A block that this node claimed by an earlier id.
     Adopt(Box<AddressBlock>),
-    /// Whether the agent understands an object.
-    Word(Subject, Option<String>),
+    /// Something to write about an object.
+    Word(Notice),
     /// How the node is.
     Health(NodeHealth),
     /// The initial sync is complete.
@@ -156,7 +155,7 @@ impl Writer {
             Write::Follow(follow) => follow(&self.client),
             Write::Flannel(vni) => self.flannel = vni,
             Write::Adopt(block) => self.blocks.add(BlockTask::Adopt(block)),
-            Write::Word(subject, complaint) => self.notices.take_word(subject, complaint, now),
+            Write::Word(notice) => self.notices.take_word(notice, now),
             Write::Health(health) => self.notices.take_health(health, now),
             Write::Synced => {
                 self.is_synced = true;

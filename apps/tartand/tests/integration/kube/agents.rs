@@ -119,7 +119,8 @@ fn a_node_without_a_network_names_the_command_that_creates_one() {
     let site = Site::new(server.kubeconfig(), "n".into());
     server.delete("/apis/tartan.dev/v1alpha1/clusternetworks/default");
     let mut node = site.start_node(1, &["10.244.1.0/24"]);
-    let is_named = |row: &ConditionRow| row.code == "NoNetwork" && row.message.contains("| kubectl create ");
+    let is_named =
+        |row: &ConditionRow| row.code == "NoNetwork" && row.message.contains("create-network --again");
     node.until_status(|status| status.conditions.iter().any(is_named));
 }
 

@@ -3,6 +3,7 @@
 
 mod agents;
 mod anywhere;
+mod edits;
 mod node;
 mod rights;
 #[path = "../../../../../io/store-kube/tests/kube/server/mod.rs"]

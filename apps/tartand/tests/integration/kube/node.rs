@@ -21,6 +21,7 @@ use tartand::api::SocketApi;
 use tartand::cluster::kube::KubeCluster;
 use tartand::cluster::{ClusterBackend, LeaveRequest};
 use tartand::event::{Event, Inbox};
+use tartand::installation::Installation;
 use tartand::kernel::{Needs, UplinkConfig};
 use tartand::machine::Fingerprint;
 use tartand::metrics::Metrics;
@@ -70,6 +71,7 @@ impl TestNode {
             uplink,
             labels: BTreeMap::new(),
             probes: false,
+            installation: Installation::default(),
             serves_names: false,
             journal: Journal::open_in_boot(&folder.path().join("state"), None)?,
             kernel: kernel.open(),

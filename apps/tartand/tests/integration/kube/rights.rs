@@ -132,8 +132,10 @@ fn strike_out(unused: &mut Vec<&Right>, granted: &[Right], server: &Server) {
 #[test]
 fn agents_use_every_right_of_the_manifest_and_need_no_other() {
     let granted = granted();
-    // The first network is created by `tartan create-network`, before there is an agent.
-    let is_agents = |right: &&Right| right.resource != "clusternetworks" || right.verb != "create";
+    // `tartan create-network` writes the network, before the agent starts.
+    let is_agents = |right: &&Right| {
+        right.resource != "clusternetworks" || !["create", "patch"].contains(&right.verb.as_str())
+    };
     let mut unused: Vec<&Right> = granted.iter().filter(is_agents).collect();
     for missing in [OLDER, NEWER] {
         let server = start_server();
@@ -158,7 +160,10 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         let mut use_all = |node: &mut TestNode, verbs: &[&str]| {
             let begin = Instant::now();
             let is_due = |right: &&Right| {
-                verbs.contains(&right.verb.as_str()) && !missing.contains(&right.resource.as_str())
+                let is_later = right.resource == "apiservices" && right.verb == "get";
+                verbs.contains(&right.verb.as_str())
+                    && !missing.contains(&right.resource.as_str())
+                    && !is_later
             };
             node.until(|_| {
                 strike_out(&mut unused, &granted, &server);
@@ -175,6 +180,11 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         node.until_status(|status| status.conditions.iter().any(is_in_doubt));
         server.mend_lists();
         node.until_status(|status| !status.conditions.iter().any(is_in_doubt));
+        server.set_calico_server(false);
+        node.until(|_| {
+            strike_out(&mut unused, &granted, &server);
+            unused.iter().all(|right| right.resource != "apiservices").then_some(())
+        });
         node.leave();
         strike_out(&mut unused, &granted, &server);
     }

@@ -141,6 +141,10 @@ fn watch(
     writer.flush()?;
     let cut = || io::Error::from(io::ErrorKind::ConnectionAborted);
     if let Some(list) = list {
+        if shared.state.lock().unwrap().faults.fails_streams {
+            event(writer, "ERROR", &status(500, "InternalError", "a storage feature is disabled"))?;
+            return write!(writer, "0\r\n\r\n");
+        }
         let cut_after = shared.state.lock().unwrap().faults.cut_after;
         for (position, object) in list.iter().enumerate() {
             if cut_after.is_some_and(|after| position >= after) {
@@ -195,6 +199,9 @@ impl State {
         }
         if self.faults.token.as_ref().is_some_and(|token| *token != request.token) {
             return error(401, "Unauthorized", "Unauthorized");
+        }
+        if self.faults.unavailable.as_ref().is_some_and(|api| request.path.starts_with(api)) {
+            return error(503, "ServiceUnavailable", "service unavailable");
         }
         if request.path == "/version" {
             return Answer::Object(json!({"major": "1", "minor": "36"}));

@@ -53,6 +53,10 @@ struct Faults {
     is_away: bool,
     /// It does not list within watches, as before 1.32.
     lists_apart: bool,
+    /// It ends lists within watches with an error event, as with an old etcd.
+    fails_streams: bool,
+    /// It answers requests for this API with 503, as when an extension API server is down.
+    unavailable: Option<String>,
     /// It answers so many requests with an error: the code, and for how many seconds it wants to be left alone.
     refusals: Vec<(u16, u64)>,
     /// Lists are of this state.
@@ -186,6 +190,25 @@ impl Server {
     /// Lists apart from watches, as older servers do.
     pub(crate) fn list_apart(&self) {
         self.change(|state| state.faults.lists_apart = true);
+    }
+
+    /// Ends every list within a watch with an error event.
+    pub(crate) fn fail_streams(&self) {
+        self.change(|state| state.faults.fails_streams = true);
+    }
+
+    /// Lets an extension API server serve Calico's API, and has that server be down or up.
+    pub(crate) fn set_calico_server(&self, is_up: bool) {
+        const SERVICES: &str = "/apis/apiregistration.k8s.io/v1";
+        self.change(|state| {
+            state.faults.unavailable = (!is_up).then(|| "/apis/projectcalico.org/v3".into());
+            state.ended += 1;
+        });
+        self.define(SERVICES, "apiservices");
+        let status =
+            json!({"conditions": [{"type": "Available", "status": if is_up { "True" } else { "False" }}]});
+        let service = json!({"spec": {"service": {"name": "calico-api"}}, "status": status});
+        self.put(&format!("{SERVICES}/apiservices/v3.projectcalico.org"), service);
     }
 
     /// Answers the next requests with these errors: each a code, and for how many seconds the server wants to be left alone.

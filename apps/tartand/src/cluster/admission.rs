@@ -1,0 +1,221 @@
+//! Checks networks and IPPools that were written without `tartan apply`, as in Kubernetes. An edit that `apply` would refuse
+//! does not take effect: the last accepted version stays in force.
+
+use std::collections::BTreeMap;
+
+use tartan_decide::{Conflict, Update, World, query};
+use tartan_model::{Name, NetworkName};
+use tartan_objects::calico::IpPool;
+use tartan_objects::network::ClusterNetwork;
+use tartan_objects::object::{Object, ObjectKey, ObjectKind};
+use tracing::warn;
+
+use crate::state::NodeState;
+
+/// A version of a ClusterNetwork that is valid by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Revision {
+    /// The object's `metadata.generation` when this was written.
+    pub generation: i64,
+    /// The network.
+    pub network: ClusterNetwork,
+}
+
+/// A ClusterNetwork as the store has it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proposal {
+    /// Distinguishes the object from earlier ones of its name.
+    pub uid: String,
+    /// Counts the changes of its `spec`.
+    pub generation: i64,
+    /// The network, or why it cannot be read.
+    pub written: Result<ClusterNetwork, String>,
+    /// The last version that any agent has accepted.
+    pub last_accepted: Option<Revision>,
+    /// Whether the object's status calls this generation accepted. `None` if no agent has published a verdict.
+    pub published: Option<bool>,
+}
+
+/// The result of checking a [`Proposal`], to be published in the object's status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Verdict {
+    /// The network's name.
+    pub name: NetworkName,
+    /// The object's uid.
+    pub uid: String,
+    /// The generation that was checked.
+    pub generation: i64,
+    /// Why it is not accepted.
+    pub refusal: Option<Refusal>,
+    /// The version that is in force.
+    pub in_force: Option<Revision>,
+    /// True if the status says this already.
+    pub is_published: bool,
+}
+
+/// Why a version of a network is not accepted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Refusal {
+    /// It is not valid by itself.
+    NotUnderstood(String),
+    /// It does not fit the nodes or the other networks.
+    Conflict(String),
+}
+
+/// The networks and IPPools that users have written, and which versions are in force.
+#[derive(Default)]
+pub(crate) struct Admission {
+    networks: BTreeMap<NetworkName, Entry>,
+    /// IPPools that are not in force, each with its conflict once it has been checked.
+    pools: BTreeMap<Name, (IpPool, Option<Conflict>)>,
+}
+
+struct Entry {
+    proposal: Proposal,
+    in_force: Option<Revision>,
+    is_checked: bool,
+    refusal: Option<Refusal>,
+}
+
+impl Admission {
+    /// Receives a network, or its deletion. It takes effect with the next [`Admission::review`].
+    pub(super) fn propose(&mut self, name: NetworkName, proposal: Option<Proposal>, state: &mut NodeState) {
+        let old = self.networks.remove(&name);
+        let Some(proposal) = proposal else {
+            state.apply(Update::Network(name, None));
+            return;
+        };
+        let mut in_force = old.and_then(|old| {
+            // An object that was created again counts its generations from the start.
+            let is_same = old.proposal.uid == proposal.uid;
+            old.in_force.map(|old| Revision { generation: if is_same { old.generation } else { 0 }, ..old })
+        });
+        // Without a published verdict, the current generation was accepted only by an earlier release, which checks less.
+        let is_checked = |it: &Revision| proposal.published.is_some() || it.generation < proposal.generation;
+        let is_newer = |it: &&Revision| {
+            in_force.as_ref().is_none_or(|old| old.generation < it.generation && is_checked(it))
+        };
+        if let Some(accepted) = proposal.last_accepted.as_ref().filter(is_newer) {
+            apply(Object::ClusterNetwork(accepted.network.clone()), state);
+            in_force = Some(accepted.clone());
+        }
+        self.networks.insert(name, Entry { proposal, in_force, is_checked: false, refusal: None });
+    }
+
+    /// Receives an IPPool, or its deletion. It takes effect with the next [`Admission::review`].
+    pub(super) fn propose_pool(&mut self, name: Name, pool: Option<IpPool>, state: &mut NodeState) {
+        if let Some(pool) = pool {
+            self.pools.insert(name, (pool, None));
+        } else {
+            self.pools.remove(&name);
+            state.apply(Update::deleted(ObjectKey::global(ObjectKind::IpPool, name)));
+        }
+    }
+
+    /// Checks all that is new or was refused, and applies what passes. Returns the new verdicts. The World must have all nodes.
+    pub(super) fn review(&mut self, state: &mut NodeState) -> Vec<Verdict> {
+        // IPPools replace a network's own pools, so those that pods use must be known before the network is checked.
+        self.review_pools(state, false);
+        let mut verdicts = Vec::new();
+        for (name, entry) in &mut self.networks {
+            if entry.is_checked && entry.refusal.is_none() {
+                continue;
+            }
+            let refusal = entry.check(state);
+            if !std::mem::replace(&mut entry.is_checked, true) || refusal != entry.refusal {
+                if let Some(refusal) = &refusal {
+                    warn!("ClusterNetwork {name} is not accepted: {}", refusal.reason());
+                }
+                entry.refusal = refusal;
+                verdicts.push(entry.verdict(name));
+            }
+        }
+        self.review_pools(state, true);
+        verdicts
+    }
+
+    /// Applies the IPPools that were in use before this agent started and, if `all`, the others that overlap no node's subnet.
+    fn review_pools(&mut self, state: &mut NodeState, all: bool) {
+        self.pools.retain(|_, (pool, conflict)| {
+            if state.world().local.in_sync() || !is_in_use(pool, state.world()) {
+                *conflict = query::pool_conflict(state.world(), pool);
+                if !all || conflict.is_some() {
+                    return true;
+                }
+            }
+            apply(Object::IpPool(pool.clone()), state);
+            false
+        });
+    }
+
+    /// Returns the networks whose current version is not accepted, and whether an earlier one is in force.
+    pub(crate) fn refused(&self) -> impl Iterator<Item = (&NetworkName, &Refusal, bool)> {
+        let entries = self.networks.iter();
+        entries.filter_map(|(name, entry)| Some((name, entry.refusal.as_ref()?, entry.in_force.is_some())))
+    }
+
+    /// Returns the IPPools whose current version is not accepted.
+    pub(crate) fn refused_pools(&self) -> impl Iterator<Item = (&Name, &Conflict)> {
+        self.pools.iter().filter_map(|(name, (_, conflict))| Some((name, conflict.as_ref()?)))
+    }
+
+    /// Returns the version of a network that is in force.
+    pub(crate) fn in_force(&self, name: &str) -> Option<&ClusterNetwork> {
+        let (_, entry) = self.networks.iter().find(|(known, _)| known.as_str() == name)?;
+        entry.in_force.as_ref().map(|revision| &revision.network)
+    }
+}
+
+impl Entry {
+    /// Applies the written network, or returns why it must not be.
+    fn check(&mut self, state: &mut NodeState) -> Option<Refusal> {
+        let written = match &self.proposal.written {
+            Ok(written) => written,
+            Err(reason) => return Some(Refusal::NotUnderstood(reason.clone())),
+        };
+        if self.in_force.as_ref().is_none_or(|in_force| in_force.network != *written) {
+            let resolved: Vec<_> = written.resolve().into_iter().collect();
+            if let Some((_, conflict)) = query::conflicts(state.world(), &resolved, &[]) {
+                return Some(Refusal::Conflict(conflict.to_string()));
+            }
+            apply(Object::ClusterNetwork(written.clone()), state);
+        }
+        self.in_force = Some(Revision { generation: self.proposal.generation, network: written.clone() });
+        None
+    }
+
+    fn verdict(&self, name: &NetworkName) -> Verdict {
+        Verdict {
+            name: name.clone(),
+            uid: self.proposal.uid.clone(),
+            generation: self.proposal.generation,
+            refusal: self.refusal.clone(),
+            in_force: self.in_force.clone(),
+            is_published: self.proposal.published == Some(self.refusal.is_none())
+                && self.proposal.last_accepted == self.in_force,
+        }
+    }
+}
+
+impl Refusal {
+    /// Returns the reason in words.
+    pub fn reason(&self) -> &str {
+        let (Refusal::NotUnderstood(reason) | Refusal::Conflict(reason)) = self;
+        reason
+    }
+}
+
+/// Returns true if nodes have blocks of the pool, and this node could serve it.
+fn is_in_use(pool: &IpPool, world: &World) -> bool {
+    let Some(range) = pool.spec.pool().map(|pool| pool.cidr()) else { return false };
+    let mut own = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
+    world.ipam.blocks().any(|(_, block, _)| range.covers(block))
+        && !own.any(|own| own.network().overlaps(&range))
+}
+
+fn apply(object: Object, state: &mut NodeState) {
+    // The object was resolved when it was read.
+    if let Ok(update) = Update::from_object(object) {
+        state.apply(update);
+    }
+}

@@ -1,0 +1,111 @@
+//! The status of a ClusterNetwork: whether agents accept it, and the last version that they did accept.
+//!
+//! That version is kept in the message of a condition, because Helm never upgrades the definition of a kind.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tartan_objects::apiserver::{KubeMeta, KubeStatus, StatusCondition, Truth, read};
+use tartan_objects::network::ClusterNetwork;
+use tartan_objects::object::{Object, ObjectKind};
+
+use crate::cluster::{Proposal, Refusal, Revision, Verdict};
+
+const ACCEPTED: &str = "Accepted";
+const LAST_ACCEPTED: &str = "LastAccepted";
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Head {
+    metadata: KubeMeta,
+    status: KubeStatus,
+}
+
+/// Reads a ClusterNetwork with its status.
+pub(super) fn proposal(object: &Value) -> Proposal {
+    let Head { metadata, status } = Head::deserialize(object).unwrap_or_default();
+    let KubeMeta { name, uid, generation, .. } = metadata;
+    let written = network(object.clone());
+    let verdict = status.condition(ACCEPTED).filter(|it| it.observed_generation == Some(generation));
+    let is_accepted = verdict.map(|verdict| verdict.status == Truth::True);
+    let recorded = status.condition(LAST_ACCEPTED).and_then(|condition| {
+        let spec: Value = serde_json::from_str(&condition.message).ok()?;
+        let network = network(json!({"metadata": {"name": name}, "spec": spec})).ok()?;
+        Some(Revision { generation: condition.observed_generation?, network })
+    });
+    // Earlier releases wrote only the verdict.
+    let is_unrecorded = is_accepted == Some(true) && recorded.is_none();
+    let unrecorded =
+        || Some(Revision { generation, network: written.clone().ok().filter(|_| is_unrecorded)? });
+    let last_accepted = recorded.or_else(unrecorded);
+    Proposal { uid, generation, written, last_accepted, published: is_accepted.filter(|_| !is_unrecorded) }
+}
+
+/// Returns the conditions that publish a verdict.
+pub(super) fn conditions(verdict: &Verdict) -> Vec<StatusCondition> {
+    let Verdict { generation, refusal, in_force, .. } = verdict;
+    let effect = if in_force.is_some() { "; the last accepted version stays in force" } else { "" };
+    let (reason, message) = match refusal {
+        None => (ACCEPTED, "agents serve it as it is written".into()),
+        Some(Refusal::NotUnderstood(reason)) => ("NotUnderstood", format!("{reason}{effect}")),
+        Some(Refusal::Conflict(reason)) => ("Conflict", format!("{reason}{effect}")),
+    };
+    let condition = |kind: &str, status: bool, reason: &str, message, generation| StatusCondition {
+        kind: kind.into(),
+        status: status.into(),
+        reason: reason.into(),
+        message,
+        observed_generation: Some(generation),
+        ..StatusCondition::default()
+    };
+    let record = in_force.iter().map(|Revision { generation, network }| {
+        condition(LAST_ACCEPTED, true, "InForce", json!(network.spec).to_string(), *generation)
+    });
+    [condition(ACCEPTED, refusal.is_none(), reason, message, *generation)].into_iter().chain(record).collect()
+}
+
+fn network(object: Value) -> Result<ClusterNetwork, String> {
+    match read(ObjectKind::ClusterNetwork, object)? {
+        Object::ClusterNetwork(network) => Ok(network),
+        _ => Err("it is no ClusterNetwork".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(generation: i64, mtu: Value, conditions: Value) -> Value {
+        let metadata = json!({"name": "default", "uid": "u", "generation": generation});
+        json!({"metadata": metadata, "spec": {"mtu": mtu}, "status": {"conditions": conditions}})
+    }
+
+    #[test]
+    fn the_last_accepted_version_is_read_from_the_status() {
+        let good = Revision {
+            generation: 1,
+            network: proposal(&object(1, json!(1400), json!([]))).written.unwrap(),
+        };
+        let verdict = Verdict {
+            name: "default".parse().unwrap(),
+            uid: "u".into(),
+            generation: 1,
+            refusal: None,
+            in_force: Some(good.clone()),
+            is_published: false,
+        };
+        let status = json!(conditions(&verdict));
+        assert_eq!(proposal(&object(1, json!(1400), status.clone())).published, Some(true));
+        let edited = proposal(&object(2, json!("1400 "), status));
+        assert_eq!((edited.last_accepted, edited.published), (Some(good), None));
+        assert!(edited.written.unwrap_err().starts_with("spec.mtu: "));
+    }
+
+    #[test]
+    fn a_network_that_an_earlier_release_accepted_stays_accepted() {
+        let status = json!([{"type": "Accepted", "status": "True", "observedGeneration": 2}]);
+        let current = proposal(&object(2, json!(1400), status.clone()));
+        assert_eq!(current.last_accepted.map(|it| it.network), current.written.ok());
+        assert_eq!(current.published, None, "the version has yet to be recorded");
+        assert_eq!(proposal(&object(3, json!(1400), status)).last_accepted, None);
+    }
+}

@@ -1,0 +1,158 @@
+//! What an installation has put on a node of Kubernetes besides the agent: the CNI directories and the manifest's network.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::Value;
+use tartan_api::conflist::{FILE, LOOPBACK, PLUGIN, is_config};
+use tartan_objects::network::Settings;
+use tracing::warn;
+
+use crate::config::Config;
+
+/// Where the manifest mounts the node's directory of CNI plugins.
+const PLUGINS: &str = "/opt/cni/bin";
+
+/// The parts of an installation that the agent checks.
+#[derive(Debug, Clone, Default)]
+pub struct Installation {
+    /// The directory of network configurations, if the agent writes one.
+    configs: Option<Directory>,
+    /// The directory of plugins, if the agent can see it.
+    plugins: Option<Directory>,
+    /// The keys that the manifest names for the network `default`.
+    settings: Settings,
+}
+
+#[derive(Debug, Clone)]
+struct Directory {
+    /// The path in the agent's container.
+    mounted: PathBuf,
+    /// The path on the node, for messages.
+    on_node: PathBuf,
+}
+
+impl Installation {
+    /// Returns the installation that the configuration describes.
+    pub fn of(config: &Config) -> Installation {
+        let manifest = &config.manifest;
+        let configs = config.cni_config_dir.clone().map(|mounted| Directory {
+            on_node: manifest.host_cni_conf_dir.clone().unwrap_or_else(|| mounted.clone()),
+            mounted,
+        });
+        let plugins =
+            manifest.host_cni_bin_dir.clone().map(|on_node| Directory { mounted: PLUGINS.into(), on_node });
+        let read = |path: &Path| {
+            let text = fs::read_to_string(path).map_err(|error| error.to_string());
+            let settings = text.and_then(|text| Settings::from_yaml(&text));
+            settings.inspect_err(|error| warn!("cannot read {}: {error}", path.display())).ok()
+        };
+        let settings = manifest.manifest_network.as_deref().and_then(read).unwrap_or_default();
+        Installation { configs, plugins, settings }
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the node's directories of configurations and plugins, as far as they are known.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+        [&self.configs, &self.plugins].into_iter().flatten().map(|directory| directory.on_node.as_path())
+    }
+
+    /// Returns the time since Tartan's configuration was written, or `None` if there is no such file.
+    #[allow(clippy::disallowed_methods, reason = "files have only wall-clock times")]
+    pub(crate) fn config_age(&self) -> Option<Duration> {
+        let file = fs::metadata(self.configs.as_ref()?.mounted.join(FILE)).ok()?;
+        Some(file.modified().ok()?.elapsed().unwrap_or(Duration::MAX))
+    }
+
+    /// Returns the configuration that runtimes use, the first by name, if it does not lead to Tartan.
+    pub(crate) fn foreign_config(&self) -> Option<PathBuf> {
+        let directory = self.configs.as_ref()?;
+        let entries = fs::read_dir(&directory.mounted).ok()?.flatten().filter(|entry| !entry.path().is_dir());
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let first = names.filter(|name| is_config(name)).min().filter(|first| first.as_str() < FILE)?;
+        let text = fs::read_to_string(directory.mounted.join(&first)).unwrap_or_default();
+        // Multus delegates to the configuration that its file names, and otherwise to the next one.
+        let is_multus = plugins_in(&text).iter().any(|name| name.starts_with("multus"));
+        let names_delegate = ["\"delegates\"", "\"clusterNetwork\""].iter().any(|key| text.contains(key));
+        let leads_here = text.contains(PLUGIN) || (is_multus && (!names_delegate || text.contains("tartan")));
+        (!leads_here).then(|| directory.on_node.join(first))
+    }
+
+    /// Returns the plugins that Tartan installs and that are missing.
+    pub(crate) fn missing_plugins(&self) -> Vec<PathBuf> {
+        self.missing([PLUGIN, LOOPBACK].map(String::from))
+    }
+
+    /// Returns the missing plugins that others have added to Tartan's configuration. The runtime may find them elsewhere.
+    pub(crate) fn missing_chained_plugins(&self) -> Vec<PathBuf> {
+        let text =
+            self.configs.as_ref().and_then(|directory| fs::read_to_string(directory.mounted.join(FILE)).ok());
+        self.missing(plugins_in(&text.unwrap_or_default()).into_iter().filter(|name| name != PLUGIN))
+    }
+
+    fn missing(&self, names: impl IntoIterator<Item = String>) -> Vec<PathBuf> {
+        let Some(Directory { mounted, on_node }) = &self.plugins else { return Vec::new() };
+        // A link may lead to a directory that this container does not see.
+        let missing = names.into_iter().filter(|name| mounted.join(name).symlink_metadata().is_err());
+        missing.map(|name| on_node.join(name)).collect()
+    }
+}
+
+/// Returns the `type` of each plugin in a network configuration.
+fn plugins_in(text: &str) -> Vec<String> {
+    let config: Value = serde_json::from_str(text).unwrap_or_default();
+    let plugins = config.get("plugins").and_then(Value::as_array).into_iter().flatten().chain([&config]);
+    plugins.filter_map(|plugin| Some(plugin.get("type")?.as_str()?.to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn installation(folder: &Path) -> Installation {
+        let directory = |on_node: &str| Some(Directory { mounted: folder.into(), on_node: on_node.into() });
+        Installation {
+            configs: directory("/net.d"),
+            plugins: directory("/bin"),
+            settings: Settings::default(),
+        }
+    }
+
+    #[test]
+    fn only_an_earlier_config_that_bypasses_tartan_is_foreign() {
+        for (name, text, is_foreign) in [
+            ("10-flannel.conflist", r#"{"plugins": [{"type": "flannel"}]}"#, true),
+            ("05-broken.conf", "{", true),
+            ("99-loopback.conf", r#"{"type": "loopback"}"#, false),
+            ("10-calico.conflist.bak", r#"{"plugins": [{"type": "calico"}]}"#, false),
+            ("00-multus.conf", r#"{"type": "multus-shim"}"#, false),
+            ("00-multus.conf", r#"{"type": "multus", "clusterNetwork": "/host/10-tartan.conflist"}"#, false),
+            ("00-multus.conf", r#"{"type": "multus", "delegates": [{"type": "calico"}]}"#, true),
+            (
+                "02-istio-cni.conflist",
+                r#"{"plugins": [{"type": "tartan-cni"}, {"type": "istio-cni"}]}"#,
+                false,
+            ),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            fs::write(folder.path().join(name), text).unwrap();
+            let expected = is_foreign.then(|| Path::new("/net.d").join(name));
+            assert_eq!(installation(folder.path()).foreign_config(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn missing_plugins_are_named_by_their_path_on_the_node() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join(PLUGIN), "").unwrap();
+        fs::write(folder.path().join(FILE), r#"{"plugins": [{"type": "tartan-cni"}, {"type": "sbr"}]}"#)
+            .unwrap();
+        let installation = installation(folder.path());
+        assert_eq!(installation.missing_plugins(), [Path::new("/bin/loopback")]);
+        assert_eq!(installation.missing_chained_plugins(), [Path::new("/bin/sbr")]);
+    }
+}

@@ -1,0 +1,126 @@
+//! Fills the cache with prebuilt programs from conda-forge and Debian.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail};
+use tartan_netlab::error::Usage;
+use tartan_vm::{Suite, build_once};
+
+use crate::cache::{Cache, Release};
+use crate::command::run;
+use crate::image::{Image, PLAIN, REGISTRY};
+
+/// The only CoreDNS that conda-forge has.
+pub(crate) const COREDNS: &str = "1.8.4";
+/// The etcd of Debian 13. The API server streams lists only with 3.5.13 or later.
+pub(crate) const ETCD: &str = "3.5.16";
+/// The first process of a container ignores SIGTERM unless it has a handler (pid_namespaces(7)).
+const WAIT: &str = "trap 'exit 0' TERM; while :; do sleep 3600 & wait $!; done";
+
+/// Downloads the releases that the cache lacks.
+///
+/// # Errors
+/// Fails with [`Usage`] if `micromamba` is not installed, and otherwise if a download fails.
+pub fn fill(cache: &Cache) -> Result<()> {
+    if cache.lacks().is_none() {
+        return Ok(());
+    }
+    if run(Command::new("micromamba").arg("--version")).is_err() {
+        bail!(Usage(
+            "micromamba is needed to download Kubernetes from conda-forge. It is a single program; install it as \
+             https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html describes, and put it in PATH"
+                .into()
+        ));
+    }
+    fs::create_dir_all(cache.root()).with_context(|| format!("cannot create {}", cache.root().display()))?;
+    for release in Release::ALL {
+        build_once(&cache.directory(release), &format!("the cache of {release}"), |directory| {
+            let work = tempfile::tempdir_in(cache.root())?;
+            match release {
+                Release::Current => current(work.path(), directory),
+                Release::Oldest => {
+                    let prefix = conda(work.path(), &[&format!("kubernetes-server={}", release.version())])?;
+                    take(&prefix.join("bin"), &["kube-apiserver"], &directory.join("bin"))
+                }
+            }
+        })?;
+    }
+    Ok(())
+}
+
+fn current(work: &Path, directory: &Path) -> Result<()> {
+    let version = Release::Current.version();
+    let [server, client] = ["server", "client"].map(|part| format!("kubernetes-{part}={version}"));
+    let coredns = format!("coredns={COREDNS}");
+    let prefix = conda(work, &[&server, &client, &coredns, "kubernetes-helm=4", "runc=1.4"])?;
+    let debian = work.join("debian");
+    // No released Debian has containerd 2.
+    Suite::read("sid", work)?.unpack(&["containerd"], &debian)?;
+    Suite::read("trixie", work)?.unpack(&["etcd-server"], &debian)?;
+    let (conda, debian, programs) = (prefix.join("bin"), debian.join("usr/bin"), directory.join("bin"));
+    take(&conda, &["kubeadm", "kubelet", "kubectl", "kube-apiserver", "helm", "runc"], &programs)?;
+    take(&debian, &["containerd", "containerd-shim-runc-v2", "ctr", "etcd"], &programs)?;
+    // This runc needs a newer libseccomp than Debian 12 has.
+    take(&prefix.join("lib"), &["libseccomp.so.2"], &directory.join("lib"))?;
+
+    let images = directory.join("images");
+    fs::create_dir_all(&images)?;
+    let system = |program: &Path, name: &str, tag: &str| -> Result<Image> {
+        let image = Image::new(work, &format!("{REGISTRY}/{name}:{tag}"))?;
+        image.add_program(&program.join(name))?;
+        Ok(image)
+    };
+    let archive = |name: &str| images.join(format!("{name}.tar"));
+    for name in ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"] {
+        let image = system(&conda, name, &format!("v{version}"))?;
+        if name == "kube-proxy" {
+            add_firewall_tools(&image)?;
+        }
+        image.save(&[name], &archive(name))?;
+    }
+    system(&debian, "etcd", ETCD)?.save(&["etcd"], &archive("etcd"))?;
+    system(&conda, "coredns", &format!("v{COREDNS}"))?.save(&["coredns"], &archive("coredns"))?;
+    let plain = Image::new(work, PLAIN)?;
+    plain.add_program(Path::new("/bin/busybox"))?;
+    let applets = run(Command::new("/bin/busybox").arg("--list"))?;
+    applets.lines().filter(|name| *name != "busybox").try_for_each(|name| plain.link(name, "busybox"))?;
+    plain.save(&["sh", "-c", WAIT], &archive("plain"))
+}
+
+/// Adds this machine's `nft` and `iptables`, which kube-proxy runs.
+fn add_firewall_tools(image: &Image) -> Result<()> {
+    let multi = "xtables-nft-multi";
+    for program in ["nft", multi] {
+        image.add_program(&Path::new("/usr/sbin").join(program))?;
+    }
+    for family in ["iptables", "ip6tables"] {
+        ["", "-save", "-restore"]
+            .iter()
+            .try_for_each(|verb| image.link(&format!("{family}{verb}"), multi))?;
+    }
+    let extensions = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
+    for entry in fs::read_dir(&extensions).with_context(|| format!("cannot read {extensions}"))? {
+        image.add_module(&entry?.path())?;
+    }
+    Ok(())
+}
+
+/// Installs packages below `work`, with a package cache that is removed with it. Returns their prefix.
+fn conda(work: &Path, packages: &[&str]) -> Result<PathBuf> {
+    let prefix = work.join("conda");
+    let mut command = Command::new("micromamba");
+    command.args(["create", "--yes", "--quiet", "--channel=conda-forge", "--prefix"]).arg(&prefix);
+    run(command.args(packages).env("CONDA_PKGS_DIRS", work.join("packages")))?;
+    Ok(prefix)
+}
+
+fn take(from: &Path, files: &[&str], to: &Path) -> Result<()> {
+    fs::create_dir_all(to)?;
+    for file in files {
+        let path = from.join(file);
+        fs::copy(&path, to.join(file)).with_context(|| format!("cannot copy {}", path.display()))?;
+    }
+    Ok(())
+}

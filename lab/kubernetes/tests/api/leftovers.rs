@@ -1,0 +1,112 @@
+//! What a move from Calico leaves in the API, and Calico's kinds that are defined later.
+
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tartan_kubernetes::{Agents, feed, programs, run};
+use tartan_scenarios::{Lab, wait_until};
+
+use crate::stage::{CATCH_UP, RANGES, answers, netns, on_newest, wait_until_full};
+
+/// Agents poll for a missing kind after pauses that double. After this time, the next poll is further away than [`SOON`].
+const AGE: Duration = Duration::from_secs(64);
+/// Maximum time until a new kind is followed.
+const SOON: Duration = Duration::from_secs(6);
+
+fn define_calicos_kinds(agents: &Agents, edit: impl Fn(String) -> String) {
+    let text =
+        run(Command::new(programs().unwrap().join("tartan")).args(["manifest", "--calico-crds"])).unwrap();
+    feed(&mut agents.control().kubectl(&["create", "--filename=-"]), &edit(text)).unwrap();
+    run(&mut agents.control().kubectl(&["wait", "--for=condition=Established", "crd", "--all"])).unwrap();
+}
+
+fn deny_all(version: &str) -> Value {
+    let spec = json!({"selector": "app == 'web'", "types": ["Ingress"]});
+    json!({"apiVersion": version, "kind": "GlobalNetworkPolicy", "metadata": {"name": "deny"}, "spec": spec})
+}
+
+fn has(lab: &Lab, code: &str) -> bool {
+    lab.status("n1")["conditions"].as_array().unwrap().iter().any(|condition| condition["code"] == code)
+}
+
+#[test]
+fn a_kind_that_is_defined_late_is_followed_within_seconds() {
+    on_newest("late", &RANGES, &[], |agents| {
+        let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+        agents.add_pod("n2", "client", &[]).unwrap();
+        wait_until_full(agents);
+        std::thread::sleep(AGE);
+        define_calicos_kinds(agents, |text| text);
+        agents.write(&[deny_all("projectcalico.org/v3")]).unwrap();
+        wait_until("the policy holds", SOON, || !answers(&netns(agents, "client"), web));
+        assert!(run(&mut agents.control().kubectl(&["get", "gnp"])).unwrap().contains("deny"));
+    });
+}
+
+#[test]
+fn agents_start_and_enforce_stored_policies_while_calicos_api_server_is_down() {
+    on_newest("leftovers", &RANGES, &[], |agents| {
+        let as_stored = |text: String| {
+            text.replace("projectcalico.org", "crd.projectcalico.org").replace("name: v3", "name: v1")
+        };
+        define_calicos_kinds(agents, as_stored);
+        let stored = "crd.projectcalico.org/v1";
+        let peer = json!({"peerIP": "192.0.2.1", "asNumber": 65000, "localWorkloadSelector": "all()"});
+        let service = json!({
+            "group": "projectcalico.org", "version": "v3", "groupPriorityMinimum": 1500, "versionPriority": 200,
+            "service": {"namespace": "default", "name": "calico-api"}, "insecureSkipTLSVerify": true,
+        });
+        let object = |version: &str, kind: &str, name: &str, spec: Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec});
+        let service = object("apiregistration.k8s.io/v1", "APIService", "v3.projectcalico.org", service);
+        agents.write(&[deny_all(stored), object(stored, "BGPPeer", "tor", peer), service]).unwrap();
+        let lab = Lab::borrowed(&agents.name().to_string());
+        wait_until("the APIService is named", CATCH_UP, || has(&lab, "CalicoApiUnavailable"));
+
+        agents.restart_as_in_pod(&"n1".parse().unwrap()).unwrap();
+        agents.wait().unwrap();
+        assert!(has(&lab, "CalicoApiUnavailable") && has(&lab, "UnusedObjectNotUnderstood"));
+        let [web, open] =
+            ["web", "open"].map(|name| agents.add_pod("n1", name, &[("app", name)]).unwrap().addresses[0]);
+        agents.add_pod("n2", "client", &[]).unwrap();
+        wait_until("pods work", CATCH_UP, || answers(&netns(agents, "client"), open));
+        assert!(!answers(&netns(agents, "client"), web));
+        run(&mut agents.control().kubectl(&["delete", "apiservice", "v3.projectcalico.org"])).unwrap();
+        wait_until("the warning ends", CATCH_UP, || !has(&lab, "CalicoApiUnavailable"));
+    });
+}
+
+#[test]
+fn selectors_of_pools_peers_and_host_endpoints_see_the_labels_of_nodes() {
+    on_newest("labels", &[&[], &[]], &["preset=calico"], |agents| {
+        define_calicos_kinds(agents, |text| text);
+        run(&mut agents.control().kubectl(&["label", "node", "n1", "rack=r1"])).unwrap();
+        let object = |kind: &str, name: &str, spec: Value| json!({"apiVersion": "projectcalico.org/v3", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        let hosts = json!({"controllers": {"node": {"hostEndpoint": {"autoCreate": "Enabled"}}}});
+        let deny = json!({"action": "Deny", "protocol": "TCP", "destination": {"ports": [7000]}});
+        let policy = json!({"selector": "rack == 'r1'", "ingress": [deny, {"action": "Allow"}]});
+        agents
+            .write(&[
+                object("IPPool", "r1", json!({"cidr": "10.7.0.0/16", "nodeSelector": "rack == 'r1'"})),
+                object("IPPool", "rest", json!({"cidr": "10.8.0.0/16", "nodeSelector": "!has(rack)"})),
+                object(
+                    "BGPPeer",
+                    "tor",
+                    json!({"peerIP": "172.30.0.200", "asNumber": 65000, "nodeSelector": "has(rack)"}),
+                ),
+                object("KubeControllersConfiguration", "default", hosts),
+                object("GlobalNetworkPolicy", "racks", policy),
+            ])
+            .unwrap();
+        let lab = Lab::borrowed(&agents.name().to_string());
+        for (node, other, pool, is_in_rack) in [("n1", "n2", "10.7.", true), ("n2", "n1", "10.8.", false)] {
+            wait_until("the node follows its labels", CATCH_UP, || {
+                let blocks = lab.status(node)["networks"][0]["blocks"].to_string();
+                let has_peer = lab.verb(node, &["bgp", "peers"]).stdout.contains("172.30.0.200");
+                let explained =
+                    lab.verb(node, &["explain", &format!("node:{other}"), &format!("node:{node}:7000")]);
+                blocks.contains(pool) && has_peer == is_in_rack && explained.code == i32::from(is_in_rack)
+            });
+        }
+    });
+}

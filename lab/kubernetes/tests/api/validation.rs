@@ -1,0 +1,46 @@
+//! The API server refuses the networks that `tartan apply` refuses, and takes the others.
+
+use serde_json::{Value, json};
+use tartan_kubernetes::{Agents, feed};
+use tartan_objects::object::{Object, parse};
+
+use crate::stage::on_newest;
+
+/// The `spec` of networks in YAML, valid or not.
+const SPECS: &str = include_str!("validation.txt");
+
+fn is_valid(network: &Value) -> bool {
+    let objects = parse("network", &network.to_string()).unwrap_or_default();
+    let Some(Object::ClusterNetwork(network)) = objects.first() else { return false };
+    // A segment with direct routes is refused as a conflict, which needs a node.
+    let is_served = |network: tartan_objects::network::Network| {
+        !network.is_segment() || !network.paths.contains(&tartan_model::Path::Direct)
+    };
+    network.resolve().is_ok_and(is_served)
+}
+
+fn disagreement(agents: &Agents, name: &str, spec: &Value) -> Option<String> {
+    let network = json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "ClusterNetwork", "metadata": {"name": name}, "spec": spec});
+    let mut create = agents.control().kubectl(&["create", "--dry-run=server", "--filename=-"]);
+    let answer = feed(&mut create, &network.to_string());
+    (answer.is_ok() != is_valid(&network)).then(|| format!("{name} {spec}: {answer:?}"))
+}
+
+#[test]
+fn the_api_server_agrees_with_apply() {
+    on_newest("validation", &[], &[], |agents| {
+        let mut specs: Vec<Value> = SPECS.lines().map(|line| serde_saphyr::from_str(line).unwrap()).collect();
+        // The rules must stay within the server's budget with the most pools.
+        for pool in [|number| format!("10.{number}.0.0/16"), |number| format!("fd00:1:{number}a::/48")] {
+            specs.push(
+                json!({"pools": (0..64_u8).map(|number| json!({"cidr": pool(number)})).collect::<Vec<_>>()}),
+            );
+        }
+        let mut wrong: Vec<String> =
+            specs.iter().filter_map(|spec| disagreement(agents, "other", spec)).collect();
+        wrong.extend(
+            ["a.b".into(), "x".repeat(64)].iter().filter_map(|name| disagreement(agents, name, &json!({}))),
+        );
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    });
+}

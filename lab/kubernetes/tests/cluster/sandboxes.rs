@@ -1,0 +1,31 @@
+//! Sandboxes that get an ADD and never a DEL, because another plugin fails.
+
+use tartan_kubernetes::PLAIN;
+use tartan_scenarios::wait_until;
+
+use crate::common::{PATIENCE, Shared};
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn addresses_of_abandoned_sandboxes_are_released() {
+    let Some(cluster) = Shared::find() else { return };
+    let pods = cluster.namespace("sandboxes");
+    let [_, node] = cluster.nodes();
+    let has_address = || cluster.ok(&["tartan", "endpoints", "--node", "n2"]).contains("sandboxes/failed");
+    for reboots in [false, true] {
+        node.shell("rm /opt/cni/bin/loopback").unwrap();
+        pods.ok(&["run", "failed", "--image", PLAIN, r#"--overrides={"spec":{"nodeName":"n2"}}"#]);
+        wait_until("a failed sandbox has an address", PATIENCE, has_address);
+        pods.ok(&["delete", "pod", "failed", "--force"]);
+        if reboots {
+            cluster.reboot(&node).unwrap();
+        } else {
+            // The namespaces go while the agent runs, and the plugin is still missing.
+            node.shell("ip -all netns delete").unwrap();
+            wait_until("the address is released", PATIENCE, || !has_address());
+            cluster.replace_agent("n2");
+        }
+        cluster.wait_until_well();
+        assert!(!has_address());
+    }
+}

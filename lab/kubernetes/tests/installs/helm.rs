@@ -1,0 +1,65 @@
+//! The chart, with the real Helm.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+use tartan_kubernetes::{NAMESPACE, Options, run};
+
+use crate::common::Shared;
+use crate::common::apps::run_applications;
+
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
+/// The values of the chart before it had settings for directories and ports, and when it always named a preset.
+const EARLIER_VALUES: &str =
+    "{image: 'tartan:0.1.0', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
+
+fn helm(cluster: &Shared, words: &[&str]) {
+    run(&mut cluster.control().helm(words)).unwrap_or_else(|error| panic!("{error:#}"));
+    cluster.wait_for_network().unwrap();
+}
+
+fn cluster_with_image() -> Option<Shared> {
+    let cluster = Shared::bare(Options::default())?;
+    cluster.load_image(&cluster.manifest(&[]).unwrap()).unwrap();
+    Some(cluster)
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn the_chart_installs_beside_a_secret_and_upgrades_only_named_keys() {
+    let Some(cluster) = cluster_with_image() else { return };
+    let refused =
+        run(&mut cluster.control().helm(&["template", "tartan", CHART, "--set=network.mtu=banana"]));
+    assert!(refused.is_err(), "{refused:?}");
+    cluster.ok(&["create", "namespace", NAMESPACE]);
+    cluster.create_password();
+    helm(
+        &cluster,
+        &["install", "tartan", CHART, "--set=network.preset=weave", "--set=imagePullSecrets={registry}"],
+    );
+    cluster.wait_until_encrypted();
+    run_applications(&cluster, 4);
+    let mut expected = cluster.network();
+    helm(&cluster, &["upgrade", "tartan", CHART, "--set=network.mtu=1300"]);
+    expected["mtu"] = json!(1300);
+    assert_eq!(cluster.network(), expected);
+    cluster.wait_until_well();
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn an_upgrade_with_the_values_of_an_earlier_chart_keeps_the_namespace_and_the_network() {
+    let Some(cluster) = cluster_with_image() else { return };
+    let earlier = cluster.control().folder().join("chart");
+    run(std::process::Command::new("cp").arg("-r").arg(Path::new(CHART)).arg(&earlier)).unwrap();
+    fs::write(earlier.join("values.yaml"), EARLIER_VALUES).unwrap();
+    helm(&cluster, &["install", "tartan", earlier.to_str().unwrap()]);
+    cluster.ok(&["annotate", "clusternetwork", "default", "tartan.dev/manifest-digests-"]);
+    cluster.edit_network(&json!({"preset": "canal", "attachment": "bridge"}));
+    let expected = cluster.network();
+    helm(&cluster, &["upgrade", "tartan", CHART, "--reuse-values", "--set=metrics=true"]);
+    assert_eq!(cluster.json(&["get", "namespace", NAMESPACE])["status"]["phase"], "Active");
+    assert_eq!(cluster.network(), expected);
+    assert!(cluster.condition("n1", "ManifestNotApplied").1.contains("preset"));
+}

@@ -320,6 +320,7 @@ spec:
         description: A pod network of the cluster. Everything in its spec is optional.
         # The rules avoid the CEL library for addresses, which Kubernetes has only since 1.31. They check IPv4 ranges exactly, and
         # IPv6 ranges for common mistakes. Agents check the rest, and report it in the condition Accepted.
+        # Kubernetes 1.25 refuses rules whose cost depends on the length of a computed string, as with `startsWith`.
         x-kubernetes-validations:
         - message: the name must have at most 63 characters, and no dot
           rule: >-
@@ -364,20 +365,19 @@ spec:
                 x-kubernetes-validations:
                 - message: IPv4 pools must not overlap
                   rule: >-
-                    self.all(a, a.cidr.contains(':') || [a.cidr.replace('/', '.').split('.')].all(p, [(int(p[0]) * 16777216 +
-                    int(p[1]) * 65536 + int(p[2]) * 256 + int(p[3]))].all(first, [first + [4294967296, 2147483648, 1073741824,
-                    536870912, 268435456, 134217728, 67108864, 33554432, 16777216, 8388608, 4194304, 2097152, 1048576, 524288,
-                    262144, 131072, 65536, 32768, 16384, 8192, 4096, 2048, 1024, 512, 256, 128, 64, 32, 16, 8, 4, 2,
-                    1][int(p[4])]].all(end, self.exists_one(b, !b.cidr.contains(':') && [b.cidr.replace('/', '.').split('.')].all(q,
-                    [(int(q[0]) * 16777216 + int(q[1]) * 65536 + int(q[2]) * 256 + int(q[3]))].all(other, first <= other && other <
-                    end)))))))
+                    self.all(a, a.cidr.contains(':') || [a.cidr.findAll('[0-9]+')].all(p, [(int(p[0]) * 16777216 + int(p[1]) * 65536
+                    + int(p[2]) * 256 + int(p[3]))].all(first, [first + [4294967296, 2147483648, 1073741824, 536870912, 268435456,
+                    134217728, 67108864, 33554432, 16777216, 8388608, 4194304, 2097152, 1048576, 524288, 262144, 131072, 65536,
+                    32768, 16384, 8192, 4096, 2048, 1024, 512, 256, 128, 64, 32, 16, 8, 4, 2, 1][int(p[4])]].all(end,
+                    self.exists_one(b, !b.cidr.contains(':') && [b.cidr.findAll('[0-9]+')].all(q, [(int(q[0]) * 16777216 + int(q[1])
+                    * 65536 + int(q[2]) * 256 + int(q[3]))].all(other, first <= other && other < end)))))))
                 - message: IPv6 pools must not start at the same address
                   rule: >-
-                    self.all(a, !a.cidr.contains(':') || self.exists_one(b, b.cidr.startsWith(a.cidr.substring(0, a.cidr.indexOf('/') + 1))))
+                    self.all(a, !a.cidr.contains(':') || self.exists_one(b, b.cidr.indexOf(a.cidr.find('^[^/]*/')) == 0))
                 - message: IPv6 pools must not overlap
                   rule: >-
                     self.all(a, !a.cidr.contains('::/') || int(a.cidr.split('/')[1]) > 16 * (size(a.cidr.split(':')) - 2) ||
-                    self.exists_one(b, b.cidr.startsWith(a.cidr.substring(0, a.cidr.indexOf('::') + 1))))
+                    self.exists_one(b, b.cidr.indexOf(a.cidr.find('^([^:]+:)+')) == 0))
                 items:
                   type: object
                   required: [cidr]
@@ -392,7 +392,7 @@ spec:
                   - message: a pool must not contain loopback, link-local, multicast or unspecified addresses
                     rule: >-
                       self.cidr.contains(':') ? !self.cidr.matches('(?i)^(0{0,2}[0-9a-f]{0,2}|fe[89ab][0-9a-f]|ff[0-9a-f]{2}):') :
-                      [self.cidr.replace('/', '.').split('.')].all(p, [(int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256 +
+                      [self.cidr.findAll('[0-9]+')].all(p, [(int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256 +
                       int(p[3]))].all(first, [first + [4294967296, 2147483648, 1073741824, 536870912, 268435456, 134217728,
                       67108864, 33554432, 16777216, 8388608, 4194304, 2097152, 1048576, 524288, 262144, 131072, 65536, 32768, 16384,
                       8192, 4096, 2048, 1024, 512, 256, 128, 64, 32, 16, 8, 4, 2, 1][int(p[4])]].all(end, [[0, 16777216],
@@ -402,8 +402,8 @@ spec:
                     rule: >-
                       !has(self.firstBlock) || (self.cidr.contains(':') == self.firstBlock.contains(':') &&
                       int(self.firstBlock.split('/')[1]) >= int(self.cidr.split('/')[1]) && (!has(self.blockSize) ||
-                      int(self.firstBlock.split('/')[1]) == self.blockSize) && (self.cidr.contains(':') || [self.cidr.replace('/',
-                      '.').split('.')].all(p, [self.firstBlock.replace('/', '.').split('.')].all(q, [(int(q[0]) * 16777216 +
+                      int(self.firstBlock.split('/')[1]) == self.blockSize) && (self.cidr.contains(':') ||
+                      [self.cidr.findAll('[0-9]+')].all(p, [self.firstBlock.findAll('[0-9]+')].all(q, [(int(q[0]) * 16777216 +
                       int(q[1]) * 65536 + int(q[2]) * 256 + int(q[3])) - (int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256
                       + int(p[3]))].all(offset, offset >= 0 && offset < [4294967296, 2147483648, 1073741824, 536870912, 268435456,
                       134217728, 67108864, 33554432, 16777216, 8388608, 4194304, 2097152, 1048576, 524288, 262144, 131072, 65536,
@@ -412,8 +412,8 @@ spec:
                     rule: >-
                       !has(self.lastBlock) || (self.cidr.contains(':') == self.lastBlock.contains(':') &&
                       int(self.lastBlock.split('/')[1]) >= int(self.cidr.split('/')[1]) && (!has(self.blockSize) ||
-                      int(self.lastBlock.split('/')[1]) == self.blockSize) && (self.cidr.contains(':') || [self.cidr.replace('/',
-                      '.').split('.')].all(p, [self.lastBlock.replace('/', '.').split('.')].all(q, [(int(q[0]) * 16777216 +
+                      int(self.lastBlock.split('/')[1]) == self.blockSize) && (self.cidr.contains(':') ||
+                      [self.cidr.findAll('[0-9]+')].all(p, [self.lastBlock.findAll('[0-9]+')].all(q, [(int(q[0]) * 16777216 +
                       int(q[1]) * 65536 + int(q[2]) * 256 + int(q[3])) - (int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256
                       + int(p[3]))].all(offset, offset >= 0 && offset < [4294967296, 2147483648, 1073741824, 536870912, 268435456,
                       134217728, 67108864, 33554432, 16777216, 8388608, 4194304, 2097152, 1048576, 524288, 262144, 131072, 65536,
@@ -421,9 +421,9 @@ spec:
                   - message: firstBlock must not come after lastBlock
                     rule: >-
                       !has(self.firstBlock) || !has(self.lastBlock) || self.firstBlock.contains(':') || self.lastBlock.contains(':')
-                      || [self.firstBlock.replace('/', '.').split('.')].all(p, [self.lastBlock.replace('/', '.').split('.')].all(q,
-                      (int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256 + int(p[3])) <= (int(q[0]) * 16777216 + int(q[1])
-                      * 65536 + int(q[2]) * 256 + int(q[3]))))
+                      || [self.firstBlock.findAll('[0-9]+')].all(p, [self.lastBlock.findAll('[0-9]+')].all(q, (int(p[0]) * 16777216
+                      + int(p[1]) * 65536 + int(p[2]) * 256 + int(p[3])) <= (int(q[0]) * 16777216 + int(q[1]) * 65536 + int(q[2]) *
+                      256 + int(q[3]))))
                   properties:
                     cidr: &range
                       description: A range of addresses, such as 10.244.0.0/16.
@@ -435,10 +435,10 @@ spec:
                         rule: >-
                           self.contains(':') ? !((int(self.split('/')[1]) <= 112 && self.matches('[1-9a-fA-F]0*/')) ||
                           (self.matches('[1-9a-fA-F]0*::/') && int(self.split('/')[1]) <= 16 * (size(self.split(':')) - 3))) :
-                          [self.replace('/', '.').split('.')].all(p, (int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256 +
-                          int(p[3])) % [4294967296, 2147483648, 1073741824, 536870912, 268435456, 134217728, 67108864, 33554432,
-                          16777216, 8388608, 4194304, 2097152, 1048576, 524288, 262144, 131072, 65536, 32768, 16384, 8192, 4096,
-                          2048, 1024, 512, 256, 128, 64, 32, 16, 8, 4, 2, 1][int(p[4])] == 0)
+                          [self.findAll('[0-9]+')].all(p, (int(p[0]) * 16777216 + int(p[1]) * 65536 + int(p[2]) * 256 + int(p[3])) %
+                          [4294967296, 2147483648, 1073741824, 536870912, 268435456, 134217728, 67108864, 33554432, 16777216,
+                          8388608, 4194304, 2097152, 1048576, 524288, 262144, 131072, 65536, 32768, 16384, 8192, 4096, 2048, 1024,
+                          512, 256, 128, 64, 32, 16, 8, 4, 2, 1][int(p[4])] == 0)
                     blockSize:
                       description: The prefix length of the part that one node gets.
                       type: integer

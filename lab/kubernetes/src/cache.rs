@@ -12,6 +12,8 @@ pub enum Release {
     Current,
     /// The API server of the oldest release that Tartan supports.
     Oldest,
+    /// The first API server with validation rules. Its estimate of their cost refuses some that later ones take.
+    FirstWithRules,
 }
 
 /// The cache of downloaded programs.
@@ -20,13 +22,14 @@ pub struct Cache(PathBuf);
 
 impl Release {
     /// All releases.
-    pub const ALL: [Release; 2] = [Release::Current, Release::Oldest];
+    pub const ALL: [Release; 3] = [Release::Current, Release::Oldest, Release::FirstWithRules];
 
     /// Returns the version as conda-forge names it.
     pub fn version(self) -> &'static str {
         match self {
             Release::Current => "1.34.3",
             Release::Oldest => "1.20.3",
+            Release::FirstWithRules => "1.25.3",
         }
     }
 }

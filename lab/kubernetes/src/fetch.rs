@@ -40,7 +40,7 @@ pub fn fill(cache: &Cache) -> Result<()> {
             let work = tempfile::tempdir_in(cache.root())?;
             match release {
                 Release::Current => current(work.path(), directory),
-                Release::Oldest => {
+                Release::Oldest | Release::FirstWithRules => {
                     let prefix = conda(work.path(), &[&format!("kubernetes-server={}", release.version())])?;
                     take(&prefix.join("bin"), &["kube-apiserver"], &directory.join("bin"))
                 }

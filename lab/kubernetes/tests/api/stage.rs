@@ -26,7 +26,8 @@ pub(crate) fn on_1_20(name: &str, ranges: &[&[&str]], test: impl Fn(&Agents)) {
     run(name, Setup { version: Release::Oldest, ranges, settings: &[] }, test);
 }
 
-fn run(name: &str, setup: Setup<'_>, test: impl Fn(&Agents)) {
+/// Runs a test on an API server with agents.
+pub(crate) fn run(name: &str, setup: Setup<'_>, test: impl Fn(&Agents)) {
     let cache = Cache::of_user().unwrap();
     if let Some(why) = cache.lacks() {
         println!("SKIPPED: {why}");

@@ -1,10 +1,10 @@
 //! The API server refuses the networks that `tartan apply` refuses, and takes the others.
 
 use serde_json::{Value, json};
-use tartan_kubernetes::{Agents, feed};
+use tartan_kubernetes::{Agents, Release, Setup, feed};
 use tartan_objects::object::{Object, parse};
 
-use crate::stage::on_newest;
+use crate::stage::run;
 
 /// The `spec` of networks in YAML, valid or not.
 const SPECS: &str = include_str!("validation.txt");
@@ -28,7 +28,16 @@ fn disagreement(agents: &Agents, name: &str, spec: &Value) -> Option<String> {
 
 #[test]
 fn the_api_server_agrees_with_apply() {
-    on_newest("validation", &[], &[], |agents| {
+    compare_on(Release::Current);
+}
+
+#[test]
+fn the_first_api_server_with_rules_agrees_with_apply() {
+    compare_on(Release::FirstWithRules);
+}
+
+fn compare_on(version: Release) {
+    run("validation", Setup { version, ranges: &[], settings: &[] }, |agents| {
         let mut specs: Vec<Value> = SPECS.lines().map(|line| serde_saphyr::from_str(line).unwrap()).collect();
         // The rules must stay within the server's budget with the most pools.
         for pool in [|number| format!("10.{number}.0.0/16"), |number| format!("fd00:1:{number}a::/48")] {

@@ -23,6 +23,7 @@ mount -t tmpfs -o mode=1777 tmpfs /tmp
 if [ ! -L /var/run ]; then
   ln -s /run /var/run
   rm -rf /etc/cni /etc/kubernetes /etc/hosts /etc/resolv.conf /etc/machine-id
+  mkdir -p /etc/kubernetes/manifests
   echo "127.0.0.1 localhost $2" >/etc/hosts
   echo "nameserver 192.0.2.2" >/etc/resolv.conf
   printf '%s' "$1" | md5sum | cut -c 1-32 >/etc/machine-id

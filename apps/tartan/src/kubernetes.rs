@@ -8,6 +8,7 @@ mod install_cni;
 mod manifest;
 mod metrics;
 mod network_update;
+mod pod_settings;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]

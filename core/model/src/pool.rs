@@ -329,7 +329,11 @@ fn as_list<S: Serializer>(reservations: &BTreeMap<Cidr, NodeName>, to: S) -> Res
 impl<'de> Deserialize<'de> for Pool {
     fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase", deny_unknown_fields)]
+        #[serde(
+            rename_all = "camelCase",
+            deny_unknown_fields,
+            expecting = "a pool, as in {cidr: 10.244.0.0/16}"
+        )]
         struct Written {
             /// The range, at least 16 addresses. Default: required.
             cidr: Cidr,

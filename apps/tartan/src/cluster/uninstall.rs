@@ -258,8 +258,16 @@ mod tests {
         let spec = &cleaner(agents, "n1", "x")["spec"];
         let container = &spec["containers"][0];
         assert_eq!(container["image"], agents["spec"]["template"]["spec"]["containers"][0]["image"]);
-        assert_eq!(container["securityContext"], agents["spec"]["template"]["spec"]["containers"][0]["securityContext"]);
-        assert!(container["securityContext"]["capabilities"]["add"].as_array().unwrap().contains(&json!("NET_ADMIN")));
+        assert_eq!(
+            container["securityContext"],
+            agents["spec"]["template"]["spec"]["containers"][0]["securityContext"]
+        );
+        assert!(
+            container["securityContext"]["capabilities"]["add"]
+                .as_array()
+                .unwrap()
+                .contains(&json!("NET_ADMIN"))
+        );
         let mounts = container["volumeMounts"].as_array().unwrap();
         for path in ["/opt/cni/bin", "/etc/cni/net.d", "/var/lib/tartan", "/etc/tartan/tartand.toml"] {
             assert_eq!(mounts.iter().filter(|mount| mount["mountPath"] == path).count(), 1, "{path}");

@@ -219,6 +219,18 @@ mod tests {
                 "{word}"
             );
         }
+        for word in [
+            "resources.limit.memory=300Mi",
+            "resources.limits.memory=lots",
+            "resources.limits.memory=50Mi",
+            "tolerations=[{kye: a}]",
+        ] {
+            assert!(refused(word).starts_with(&format!("--set {}", &word[..9])), "{word}");
+        }
+        assert!(manifest_of(&["resources.limits.memory=0.5Gi", "resources.limits.cpu=1"]).is_ok());
+        assert!(refused("healthPort=70000").ends_with("expected a port from 1 to 65535"));
+        assert!(refused("secrets=bgp").ends_with("as in [a, b]"));
+        assert!(refused("pools=[10.0.0.0/16]").ends_with("as in {cidr: 10.244.0.0/16}"));
         assert!(refused("pools=[]").starts_with("spec.pools: 0 pools"));
         assert!(refused("secrets=[../x]").contains("is not a name"));
         assert!(refused("secrets=[bgp, bgp]").contains("bgp is there twice"));

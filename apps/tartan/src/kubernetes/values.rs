@@ -10,6 +10,7 @@ use tartan_model::{Name, NetworkName, Port, UplinkChoice};
 use tartan_objects::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Spec};
 use tartan_objects::object::from_yaml;
 
+use super::pod_settings::{Resources, Toleration};
 use crate::usage::{Usage, preset};
 
 const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
@@ -44,9 +45,8 @@ struct Values {
     health_port: Port,
     metrics_port: Port,
     sleeve_port: Port,
-    // The API server checks the contents of these two.
-    resources: Map<String, Value>,
-    tolerations: Vec<Map<String, Value>>,
+    resources: Resources,
+    tolerations: Vec<Toleration>,
     network: Spec,
 }
 
@@ -96,6 +96,7 @@ pub(super) fn with_settings(settings: impl Iterator<Item = Setting>) -> Result<(
         if let Err(error) = Values::deserialize(&values) {
             let is_unknown = error.to_string().starts_with(&format!("unknown field `{key}`"));
             let others = is_unknown.then(|| format!("; other settings are {}", own_keys.join(", ")));
+            let error = in_plain_words(&error.to_string());
             return Err(Usage(format!("--set {key}: {error}{}", others.unwrap_or_default())).into());
         }
     }
@@ -136,6 +137,9 @@ impl Values {
         if self.metrics && self.metrics_port == self.health_port {
             return Err(("metricsPort", "it must differ from healthPort".into()));
         }
+        if let Some(name) = self.resources.limit_below_request() {
+            return Err(("resources", format!("the limit of {name} is below resources.requests.{name}")));
+        }
         if let Some(long) = self.secrets.iter().find(|name| name.as_str().len() > MAX_SECRET) {
             return Err(("secrets", format!("{long} has over {MAX_SECRET} characters")));
         }
@@ -143,6 +147,13 @@ impl Values {
         let twice = self.secrets.iter().find(|name| !seen.insert(*name));
         twice.map_or(Ok(()), |twice| Err(("secrets", format!("{twice} is there twice; leave one out"))))
     }
+}
+
+/// Replaces the names of Rust types in a parser's message.
+fn in_plain_words(error: &str) -> String {
+    error
+        .replace("expected a nonzero u16", "expected a port from 1 to 65535")
+        .replace("expected a sequence", "expected a list in brackets, as in [a, b]")
 }
 
 /// Sets the value at a path of keys.

@@ -133,7 +133,8 @@ impl View<'_> {
     fn unapplied_settings(&self) -> Option<Report> {
         let missing = self.installation.settings().missing_in(self.cluster.admission().in_force(NETWORK)?);
         let message = format!(
-            "settings of the manifest or chart are not in force: {}; change them there, or apply them: kubectl patch \
+            "settings of the manifest or chart are not in force: {}; if the network's values are right, set them \
+             there too; otherwise restore the manifest's: kubectl patch \
              clusternetwork {NETWORK} --type=merge --patch '{{\"spec\":{}}}'",
             missing.keys(),
             missing.to_spec()

@@ -129,6 +129,7 @@ fn make_a_pod_with_wishes(host: &Host) {
 }
 
 #[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn the_newest_runtime_makes_and_removes_pods() {
     let cache = Cache::of_user().unwrap();
     if let Some(why) = cache.lacks() {

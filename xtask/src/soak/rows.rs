@@ -104,6 +104,18 @@ const ROWS: &[Row] = &[
         .of("api", "right_ones_are_followed")
         .needs(image)
         .timed(),
+    row("kinds", "agents that have run for a minute follow a newly defined kind within seconds")
+        .of("api", "defined_late")
+        .needs(image),
+    row("writes", "other nodes know a new pod within a second, and many pods take few writes to the API")
+        .of("api", "a_new_pod_is_known")
+        .needs(image),
+    row("containerd", "containerd 2 adds and removes pods without a kubelet")
+        .of("runtime", "the_newest_runtime")
+        .needs(image),
+    row("kubelets", "pods keep their network when containerd and the kubelet restart")
+        .of("cluster", "restarts::")
+        .needs(image),
     row("replicas", "30 pods of a Deployment start at once on real kubelets, and all reach each other")
         .of("cluster", "apps::pods_reach")
         .with("TARTAN_REPLICAS", "30")

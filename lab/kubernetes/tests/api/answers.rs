@@ -145,6 +145,7 @@ fn answer_wrongly(agents: &Agents) {
 }
 
 #[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn wrong_answers_take_nothing_away_and_right_ones_are_followed() {
     on_newest("answers", &RANGES, &[], answer_wrongly);
 }
@@ -184,6 +185,7 @@ fn pods_stay_connected_while_the_definitions_are_replaced() {
 }
 
 #[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn a_new_pod_is_known_within_a_second_and_many_come_in_few_writes() {
     on_newest("writes", &RANGES, &[], |agents| {
         let web: IpAddr = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];

@@ -31,6 +31,7 @@ fn has(lab: &Lab, code: &str) -> bool {
 }
 
 #[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn a_kind_that_is_defined_late_is_followed_within_seconds() {
     on_newest("late", &RANGES, &[], |agents| {
         let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];

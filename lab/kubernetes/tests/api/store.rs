@@ -50,6 +50,7 @@ fn clients_and_agents_pass_their_tests_on_the_newest_server() {
 }
 
 #[test]
-fn clients_and_agents_pass_their_tests_on_an_older_server() {
+#[ignore = "minutes: cargo xtask soak"]
+fn clients_and_agents_pass_their_tests_on_kubernetes_1_20() {
     on_1_20("store", &[], pass_on);
 }

@@ -15,6 +15,7 @@ const TERM: &str = "TARTAN_OUTAGE";
 const CATCH_UP: Duration = Duration::from_secs(5);
 
 #[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn pods_come_and_go_while_agents_cannot_ask_the_api() {
     let Some(cluster) = Shared::find() else { return };
     let pods = cluster.namespace("outage");

@@ -12,6 +12,7 @@ use crate::common::{PATIENCE, Shared};
 const INTERVAL: Duration = Duration::from_millis(1);
 
 #[test]
+#[ignore = "minutes: cargo xtask soak"]
 fn pods_outlive_their_runtime_and_kubelet() {
     let Some(cluster) = Shared::find() else { return };
     let pods = cluster.namespace("restarted");

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::time::Instant;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use tartan_dataplane::policy::PolicyKey;
 use tartan_dataplane::{
-    KernelState, Key, LinkKind, NetnsRole, Notice, Row, Rows, Step, SysctlKey, diff, diff_keys, guard,
+    KernelState, Key, LinkKind, NetnsRole, Notice, Row, Rows, Step, StepError, SysctlKey, diff, diff_keys,
+    guard,
 };
 use tartan_kernel::KernelError;
 use tartan_model::IfName;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use crate::Dataplane;
 use crate::desired::DesiredState;
@@ -19,6 +21,9 @@ use crate::limiter::ResyncLimiter;
 /// Rounds of compare and step before what is left is called unsettled. Two are enough for any host (a law of
 /// `tartan-dataplane`); the third is for a kernel that changes meanwhile.
 const ROUNDS: usize = 3;
+/// Maximum number of lines about repairs that are logged in [`REPAIR_LOG_PERIOD`].
+const MAX_REPAIR_LINES: u32 = 30;
+const REPAIR_LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// Whether what removed pods leave behind goes now. The removal of a link waits for the kernel's RCU grace period, about 20 ms;
 /// many at once share one, so they are gathered.
@@ -80,6 +85,8 @@ pub struct Reconciler<S> {
     /// Keys that changed without us since they were last compared.
     externally_changed: BTreeSet<Key>,
     counters: Counters,
+    /// When the current period of logging repairs began, and the number of lines since.
+    repair_lines: (Option<Instant>, u32),
 }
 
 impl<S: Ord + Clone> Reconciler<S> {
@@ -101,6 +108,7 @@ impl<S: Ord + Clone> Reconciler<S> {
             everything: ResyncLimiter::with_burst(1),
             externally_changed: BTreeSet::new(),
             counters: Counters::default(),
+            repair_lines: (None, 0),
         }
         .in_doubt()
     }
@@ -339,6 +347,11 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.may_remove && self.dirty.iter().any(|key| self.is_leftover(key))
     }
 
+    /// Returns the rows that a scope wants.
+    pub fn desired<'a>(&'a self, scope: &S) -> impl Iterator<Item = &'a Row> {
+        self.desired.of(scope)
+    }
+
     /// The wanted rows of a scope that the kernel does not have as wanted.
     pub fn out_of_sync(&self, scope: &S) -> Vec<OutOfSync> {
         let here = |row: &&Row| !is_settled(self.desired.rows(), &self.observed, &row.key());
@@ -433,7 +446,7 @@ impl<S: Ord + Clone> Reconciler<S> {
             debug!("{step}");
         }
         let outcomes = kernel.apply(steps);
-        let mut together = false;
+        let (mut together, mut restored) = (false, Vec::new());
         for (step, outcome) in steps.iter().zip(outcomes) {
             let key = step.key();
             if let Key::Sysctl(sysctl) = &key {
@@ -449,16 +462,51 @@ impl<S: Ord + Clone> Reconciler<S> {
                     self.failed.insert(key, error.to_string());
                     continue;
                 }
+                // A link that is being deleted is first reported as down, and its routes as gone. A failure that lasts has
+                // another reason at the next try, and is logged then.
+                let is_link_changing = self.externally_changed.iter().any(|key| matches!(key, Key::Link(_)));
+                if is_link_changing && matches!(error, StepError::Gone | StepError::NoLink) {
+                    debug!("failed: {step}: {error}");
+                    self.counters.errors += 1;
+                    self.failed.insert(key, "another program is removing its link".into());
+                    continue;
+                }
                 self.fail(step, error.to_string());
                 self.doubt_settings(kernel, step);
             } else {
                 if self.externally_changed.contains(&key) {
                     *self.counters.repairs.entry(key.table()).or_default() += 1;
+                    // The kernel itself gives a new link such an address.
+                    let is_automatic = matches!(step, Step::Remove { row: Row::Address(row) }
+                        if matches!(row.address.address(), IpAddr::V6(address) if address.is_unicast_link_local()));
+                    restored.extend((!is_automatic).then_some(step));
                 }
                 // A step may be taken without effect; whether it had one is seen in the next round.
                 self.dirty.insert(key);
             }
         }
+        self.log_repairs(&restored);
+    }
+
+    /// Logs what another program had changed, in one line. If that program keeps at it, most lines go to the debug level.
+    fn log_repairs(&mut self, steps: &[&Step]) {
+        let Some(first) = steps.iter().find(|step| matches!(step.key(), Key::Link(_))).or(steps.first())
+        else {
+            return;
+        };
+        let what = match first {
+            Step::Create { row } => format!("restored {row}, which another program had removed"),
+            Step::Change { to, .. } => format!("restored {to}, which another program had changed"),
+            Step::Remove { row } => format!("removed {row}, which another program had added"),
+        };
+        let more =
+            if steps.len() > 1 { format!("; and {} more repairs", steps.len() - 1) } else { String::new() };
+        let (start, lines) = &mut self.repair_lines;
+        if start.is_none_or(|start| start.elapsed() >= REPAIR_LOG_PERIOD) {
+            (*start, *lines) = (Some(Instant::now()), 0);
+        }
+        *lines = lines.saturating_add(1);
+        if *lines <= MAX_REPAIR_LINES { info!("{what}{more}") } else { debug!("{what}{more}") }
     }
 
     /// What a link does not take may be shut out by a setting of it; of IPv6 switched off there is no notice.

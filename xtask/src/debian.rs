@@ -25,6 +25,7 @@ pub(crate) const TO_TEST: &[&str] = &[
     "podman",
     "busybox-static",
     "socat",
+    "tmux",
     "bird2",
     "frr",
     "gobgpd",

@@ -10,6 +10,7 @@ use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::ask::{Agent, SERVICE};
 use crate::output::say;
+use crate::prompt::Prompt;
 
 /// The condition that no network enforces policies.
 const UNENFORCED: &str = "PoliciesNotEnforced";
@@ -22,7 +23,7 @@ const POLICIES_OF_PODS: [ObjectKind; 3] = [
 /// Istio's policies, which networks with `serviceMesh: true` enforce, too.
 const OF_ISTIO: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);
 /// Conditions that come and go by themselves: work that is under way, and what sessions and probes find.
-const PASSING: [&str; 13] = [
+const PASSING: [&str; 17] = [
     "BgpSessionDown",
     "Isolated",
     "JoinWaits",
@@ -30,8 +31,12 @@ const PASSING: [&str; 13] = [
     "LearnedRouteNotInstalled",
     "MorePeers",
     "NoAddressBlock",
+    "PathFallback",
+    "PeerAgentDown",
+    "PeerLosesPackets",
     "PeerNotAnswering",
     "PeerNotEncrypted",
+    "PeerUnhealthy",
     "PodInterfaceIncomplete",
     "PolicyNotInForce",
     "ProxyDoesNotAsk",
@@ -47,19 +52,27 @@ pub(crate) fn apply(
     agent: &Agent,
     objects: Vec<Object>,
     waits: bool,
+    prompt: Prompt,
     show: impl FnOnce(&[Applied]) -> Result<()>,
 ) -> Result<()> {
     let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
     let has_policy = kinds.iter().any(|kind| POLICIES_OF_PODS.contains(kind));
     let before = if objects.iter().any(is_about_networks) { conditions(agent) } else { None };
     crate::policy::warn_of_unmatched(agent, &objects);
+    let outages = outages(agent, &objects);
+    // Unless the user is asked, these wait until the objects are accepted.
+    let mut warnings: Vec<String> =
+        outages.iter().map(|outage| format!("warning: this {}", outage.message)).collect();
+    prompt.confirm(|| (!warnings.is_empty()).then(|| std::mem::take(&mut warnings).join("\n")))?;
     let applied: Vec<Applied> = agent.ask_about(objects, |objects| Request::Apply { objects })?;
     // They are in the store, whatever comes of the rest.
     show(&applied)?;
+    warnings.iter().for_each(|warning| say(format_args!("{warning}")));
     let settled = if waits { agent.wait_for_all() } else { Ok(()) };
     if let Some(before) = before {
         let mut after = conditions(agent).unwrap_or_default();
         after.retain(|it| !before.contains(it) && !PASSING.contains(&it.code.as_str()));
+        after.retain(|it| outages.iter().all(|outage| outage.code != it.code));
         // Policies have a warning of their own, below.
         after.retain(|it| !has_policy || it.code != UNENFORCED);
         after.iter().for_each(|it| say(format_args!("warning: {}", it.message)));
@@ -77,6 +90,17 @@ pub(crate) fn apply(
         warn_unless_any(agent, |network| network.service_mesh, warning)?;
     }
     Ok(())
+}
+
+/// Returns the traffic that these objects would cut although policies allow it.
+fn outages(agent: &Agent, objects: &[Object]) -> Vec<ConditionRow> {
+    let is_network = |object: &&Object| matches!(object, Object::ClusterNetwork(_) | Object::IpPool(_));
+    let objects: Vec<Object> = objects.iter().filter(is_network).cloned().collect();
+    if objects.is_empty() {
+        return Vec::new();
+    }
+    // Agents of earlier releases do not know the request. Every other failure shows in the request that follows.
+    agent.ask(&Request::Outages { objects }).unwrap_or_default()
 }
 
 /// Whether an object may bring about conditions of this node, and not only what a policy of Kubernetes does.

@@ -3,8 +3,10 @@
 mod policy;
 mod setup;
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -12,11 +14,13 @@ use tartan_model::{AddressError, Cidr, Name, NetworkName, NodeName};
 use tartan_objects::label::LabelChange;
 use tartan_objects::object::ObjectKind;
 
+use crate::get::Listing;
 use crate::kubectl::Kubectl;
 use crate::kubernetes::{CreateNetwork, InstallCni, Manifest, ServeMetrics};
 use crate::lab::Lab;
-use crate::mesh::MeshVerb;
+use crate::mesh::{EncryptionVerb, MeshVerb};
 use crate::output::Output;
+use crate::suggest::did_you_mean;
 use crate::usage::Usage;
 
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
@@ -24,6 +28,8 @@ pub(crate) use setup::{Init, Join, SetupPlaces};
 
 /// The agent's configuration, unless another file is named.
 pub(crate) const CONFIG: &str = "/etc/tartan/tartand.toml";
+/// The heading of the flags that every command has.
+pub(crate) const GLOBAL: &str = "Global options";
 /// The environment variable that names the agent's socket.
 const SOCKET_VARIABLE: &str = "TARTAN_SOCKET";
 
@@ -54,16 +60,16 @@ pub(crate) struct Cli {
 #[derive(Debug, Args)]
 pub(crate) struct Shared {
     /// Output format; yaml is for `get`, `import` and `manifest` only
-    #[arg(short, long, global = true, value_enum, value_name = "FORMAT", default_value_t)]
+    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, value_name = "FORMAT", default_value_t)]
     pub(crate) output: Output,
     /// The agent's socket [env: TARTAN_SOCKET] [default: /run/tartan/tartand.sock]
-    #[arg(long, global = true, value_name = "PATH")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
     /// Ask an agent of this lab; needs --node
-    #[arg(long, global = true, value_name = "LAB")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "LAB")]
     pub(crate) lab: Option<String>,
     /// The node of the lab whose agent is asked
-    #[arg(long, global = true, value_name = "NODE")]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "NODE")]
     pub(crate) node: Option<String>,
     /// The cluster whose agents are asked, if kubectl has called the program.
     #[arg(skip)]
@@ -73,68 +79,95 @@ pub(crate) struct Shared {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Show whether this node is healthy; if it is not, show why and exit with code 1
+    /// Show this node's health, and what is wrong
+    ///
+    /// The exit code is 0 if the node is healthy or degraded, and 1 if it is not healthy.
     #[command(after_help = "Example:\n  tartan status && echo this node is healthy")]
     Status,
-    /// List the nodes of the cluster
+    /// List the nodes of the cluster with their health
     #[command(after_help = "Example:\n  tartan nodes -o json")]
     Nodes,
-    /// List the other nodes: the path in use, its MTU, and why better paths were rejected
+    /// List the paths to the other nodes, with loss and round trip
     #[command(after_help = "Example:\n  tartan peers")]
     Peers,
     /// List the pods' interfaces on this node
-    #[command(after_help = "Example:\n  tartan endpoints -o json")]
-    Endpoints,
-    /// List the packets that were refused: who sent them, why, how many
+    #[command(after_help = "Examples:\n  tartan endpoints -o wide\n  tartan endpoints --all")]
+    Endpoints {
+        /// List those of all nodes, with their addresses and labels
+        #[arg(short = 'A', long)]
+        all: bool,
+    },
+    /// List the pods and containers of all nodes
+    #[command(after_help = "Examples:\n  tartan pods\n  tartan pods -n shop")]
+    Pods {
+        /// Only pods of this namespace
+        #[arg(short, long)]
+        namespace: Option<Name>,
+    },
+    /// List denied packets: who sent them, why, and how many
     #[command(after_help = "\
 Examples:
-  tartan denied            # totals of the guards, and recent connections that policies refused
-  tartan denied -f         # new refusals as they happen
-  tartan denied --staged   # living connections that staged policies would end
-Reasons of guards: mac, ipv4, ipv6 (a source address that is not the pod's), arp, nd (a claim to another's address), ra, redirect,
-dhcp (only routers and servers send these), tunnel (VXLAN packets from a pod or an unknown host), agent-port (a pod calls an agent),
-unknown-protocol (neither IP nor ARP, or with a VLAN tag), plain (VXLAN between nodes that has to be encrypted and is not). A counter
-disappears a day after its last packet.
-Refusals by policies are sampled: 100 packets a second in each direction. 4,096 connections are kept, 512 of one source; the metric
-tartan_policy_denied_packets_total has the total. The policy shown is the one that refuses the connection now; `by default` means
-that no rule allows it. Traffic to pods on other nodes is refused on the sender's node: run this command there as well.
-`tartan explain` shows every rule that was evaluated.
-Requests that a pod's proxy refused are a table of their own: the last 1,024 paths, 128 of one client. The node of the server has them.")]
+  tartan denied            # counters of the guards, and denied connections
+  tartan denied --follow   # new denials as they happen
+  tartan denied --staged   # connections that staged policies would cut
+
+Guards deny packets for these reasons:
+  mac, ipv4, ipv6      the source address is not the pod's
+  arp, nd              it claims another address
+  ra, redirect, dhcp   only routers and servers send these
+  tunnel               VXLAN from a pod or an unknown host
+  agent-port           a pod connects to an agent
+  unknown-protocol     neither IP nor ARP, or with a VLAN tag
+  plain                unencrypted although encryption is required
+
+A guard's counter disappears a day after its last packet.
+
+Denials by policies are sampled at 100 packets a second in each direction. 4,096 connections are kept, 512 of one source; the metric tartan_policy_denied_packets_total has the total. The policy shown is the one that denies the connection now; `by default` means that no rule allows it. Traffic to pods on other nodes is denied on the client's node, so run this command there, too. `tartan explain` shows every rule that was evaluated.
+
+HTTP requests that a pod's proxy denied have their own table on the server's node, with the last 1,024 paths, 128 of one client.")]
     Denied {
-        /// Keep showing newly refused packets, once a second, until Ctrl-C
-        #[arg(short, long)]
+        /// Keep showing newly denied packets, once a second, until Ctrl-C
+        #[arg(long, short_alias = 'f')]
         follow: bool,
-        /// List this node's living connections that staged policies would deny, if they were in force
+        /// List this node's established connections that staged policies would deny, if they were in force
         #[arg(long, conflicts_with = "follow")]
         staged: bool,
     },
-    /// Show whether policies allow a connection, and which rule decides; exit code 1 if denied, 2 if
-    /// SRC or DST is unknown
+    /// Show whether a connection works, and which rule decides
+    ///
+    /// The exit code is 1 if it is denied or known not to work, and 2 if SRC or DST is unknown.
     Explain(ExplainArgs),
-    /// List the MAC addresses of the segment over all nodes, and where each is
+    /// List the MAC addresses of the cluster-wide segment
     #[command(after_help = "Example:\n  tartan macs")]
     Macs,
-    /// List the address blocks, the nodes that hold them, and how full they are
+    /// List the address blocks, their nodes, and how full they are
     #[command(after_help = "Example:\n  tartan ipam")]
     Ipam,
     /// List Tartan's routes on this node
     #[command(after_help = "Example:\n  tartan routes")]
     Routes,
-    /// Show what this node's BGP speaker does, or what your routers need for it
+    /// Show BGP sessions and routes, or print a router's configuration
     #[command(after_help = "Examples:\n  tartan bgp peers\n  tartan bgp config --for bird")]
     Bgp {
         /// What to show
         #[command(subcommand)]
         verb: BgpVerb,
     },
-    /// Show and change the mesh of nodes, and the password by which they encrypt
-    #[command(after_help = "Examples:\n  tartan mesh status\n  tartan mesh password\n  tartan mesh rotate")]
+    /// Show and change the members of a gossip mesh
+    #[command(after_help = "Examples:\n  tartan mesh status\n  tartan mesh connect 192.0.2.7")]
     Mesh {
         /// What to do
         #[command(subcommand)]
         verb: MeshVerb,
     },
-    /// Show what Tartan would change on this node and for connections, without changing it
+    /// Create or change the password that encrypts traffic between nodes
+    #[command(after_help = "Examples:\n  tartan encryption password\n  tartan encryption rotate")]
+    Encryption {
+        /// What to do
+        #[command(subcommand)]
+        verb: EncryptionVerb,
+    },
+    /// Show the effects of a change without making it
     Plan(PlanArgs),
     /// Check policies, or draw who may talk to whom
     #[command(after_help = "Examples:\n  tartan policy lint\n  tartan policy graph --svg policies.svg")]
@@ -143,9 +176,9 @@ Requests that a pod's proxy refused are a table of their own: the last 1,024 pat
         #[command(subcommand)]
         verb: PolicyVerb,
     },
-    /// Write objects to the store; nothing is written if any file has an error
+    /// Write objects to the store
     ///
-    /// Objects of kinds that Tartan does not use are skipped and listed.
+    /// Nothing is written if any file has an error. Objects of kinds that Tartan does not use are skipped and listed.
     #[command(after_help = "\
 Examples:
   tartan apply -f network.yaml
@@ -164,18 +197,27 @@ Examples:
         /// Reject files that contain objects of other kinds
         #[arg(long)]
         strict: bool,
+        /// Write nothing, and show what `tartan plan` shows
+        #[arg(long, conflicts_with = "wait")]
+        dry_run: bool,
+        /// Do not ask on a terminal if the change would cut traffic
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Show objects of the store
     #[command(after_help = "\
 Examples:
   tartan get clusternetwork
   tartan get clusternetwork default -o yaml
-  tartan get netpol                     # the NetworkPolicies of all namespaces
-  tartan get netpol -n shop             # the NetworkPolicies of namespace shop
-  tartan get netpol shop/web            # one NetworkPolicy; the namespace is default unless given")]
+  # the NetworkPolicies of all namespaces
+  tartan get netpol
+  # the NetworkPolicies of namespace shop
+  tartan get netpol -n shop
+  # one NetworkPolicy; the namespace is default unless given
+  tartan get netpol shop/web")]
     Get {
-        #[arg(help = kinds_help(), value_parser = kind)]
-        kind: ObjectKind,
+        #[arg(help = kinds_help() + "; or `policies` for all kinds of policies", value_parser = listing)]
+        kind: Listing,
         /// Only the object of this name
         #[arg(value_name = "[NAMESPACE/]NAME")]
         name: Option<String>,
@@ -201,14 +243,17 @@ Examples:
         /// The namespace for objects that do not name one
         #[arg(short, long, value_name = "NAMESPACE")]
         namespace: Option<Name>,
+        /// Do not ask on a terminal
+        #[arg(short, long)]
+        yes: bool,
     },
-    /// Set up this machine: create the network, and configure the container runtime
+    /// Create the network, and configure this machine's container runtime
     Init(Init),
-    /// Join this machine to the cluster at URL; without URL, print the command for that
+    /// Join this machine to a cluster, or print the command for that
     Join(Join),
     /// Print the manifest that installs Tartan in a Kubernetes cluster
     Manifest(Manifest),
-    /// Convert the configuration of another network; prints objects to apply
+    /// Convert another network's configuration to objects
     #[command(after_help = "Example:\n  tartan import flannel net-conf.json")]
     Import {
         /// Whose configuration it is
@@ -224,12 +269,17 @@ Examples:
     },
     /// Remove Tartan from this node, after showing what will be done
     Uninstall(Uninstall),
-    /// Check this node, or the paths to others; on failure, show why and exit with code 1
+    /// Check this node, or probe the paths to the others
+    ///
+    /// The exit code is 1 if something is wrong.
     #[command(after_help = "\
 Examples:
-  tartan check                       # this node's own state
-  tartan check connectivity          # probe every other node now: both families, small and full packets
-  tartan check connectivity n2 n3    # only these")]
+  # this node's own state
+  tartan check
+  # probe every other node now: both families, small and full packets
+  tartan check connectivity
+  # only these
+  tartan check connectivity n2 n3")]
     Check {
         #[command(subcommand)]
         what: Option<Check>,
@@ -239,7 +289,8 @@ Examples:
 Examples:
   tartan bundle                      # tartan-bundle.tar.gz in this folder
   tartan bundle /tmp/n1.tar.gz       # works even if the agent does not run
-It contains names and addresses of nodes, pods and networks. Review it before you share it: tar xzOf FILE | less")]
+
+It contains names and addresses of nodes, pods and networks. Before you share it, review it with `tar xzOf FILE | less`.")]
     Bundle {
         /// The archive to write, which must not exist yet, or - for standard output
         #[arg(default_value = "tartan-bundle.tar.gz")]
@@ -256,6 +307,7 @@ It contains names and addresses of nodes, pods and networks. Review it before yo
 Examples:
   tartan completion bash >/etc/bash_completion.d/tartan
   source <(tartan completion zsh)
+
 The package installs these scripts.")]
     Completion {
         /// The shell
@@ -308,7 +360,9 @@ Examples:
     #[command(after_help = "\
 Examples:
   tartan bgp config --for bird >>/etc/bird/bird.conf
-  tartan bgp config --for frr --router 192.0.2.254 --router 2001:db8::254   # a router with two addresses
+  # a router with two addresses
+  tartan bgp config --for frr --router 192.0.2.254 --router 2001:db8::254
+
 The text has no passwords: put yours where it says PASSWORD. Print it again when nodes or pools were added.")]
     Config {
         /// What the router runs
@@ -338,8 +392,8 @@ Examples:
   tartan import flannel net-conf.json | tartan apply -f -
   kubectl -n kube-flannel get configmap kube-flannel-cfg -o jsonpath='{.data.net-conf\\.json}' | tartan import flannel
   etcdctl get --print-value-only /coreos.com/network/config | tartan import flannel
-Keys with another meaning in Tartan, or none, are listed on standard error.
-docs/guides/moving-from-flannel.md has the details.")]
+
+Keys with another meaning in Tartan, or none, are listed on standard error. docs/guides/moving-from-flannel.md has the details.")]
     Flannel {
         /// A file, or - for standard input
         #[arg(value_name = "FILE|-", default_value = "-")]
@@ -354,12 +408,15 @@ docs/guides/moving-from-flannel.md has the details.")]
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan uninstall --dry-run   # what would be done
-  tartan uninstall             # asks before it does it
+  # what would be done
+  tartan uninstall --dry-run
+  # asks before it does it
+  tartan uninstall
   tartan uninstall --yes
-  kubectl tartan uninstall     # in Kubernetes: from ALL nodes, unless --node names one
-A running agent leaves the cluster and exits; a dead one need not be started again. The agent's configuration, programs \
-and systemd unit are kept: they belong to the package, or to you.")]
+  # in Kubernetes: from ALL nodes, unless --node names one
+  kubectl tartan uninstall
+
+A running agent leaves the cluster and exits; a dead one need not be started again. The agent's configuration, programs and systemd unit are kept: they belong to the package, or to you.")]
 pub(crate) struct Uninstall {
     /// Only say what would be done
     #[arg(long)]
@@ -409,11 +466,17 @@ Examples:
     },
     /// Take a node out of the cluster: release its address blocks, entry and name. Its agent removes all of Tartan
     /// from the kernel and exits; if it is started again, the node joins again
-    #[command(after_help = "\
+    #[command(
+        visible_alias = "delete",
+        after_help = "\
 Examples:
-  tartan node leave           # this node; refused while pods are on it
-  tartan node leave --force   # removes the interfaces of its pods first
-  tartan node leave n3        # a node whose agent is dead, by its name or its id")]
+  # this node; refused while pods are on it
+  tartan node leave
+  # removes the interfaces of its pods first
+  tartan node leave --force
+  # a node whose agent is dead, by its name or its id
+  tartan node leave n3"
+    )]
     Leave {
         /// Another node, whose agent must be dead [default: this node]
         #[arg(id = "leaving", value_name = "NODE")]
@@ -421,6 +484,9 @@ Examples:
         /// Leave even if pods are on the node: their interfaces are removed
         #[arg(long)]
         force: bool,
+        /// Do not ask on a terminal
+        #[arg(short, long)]
+        yes: bool,
     },
 }
 
@@ -450,7 +516,7 @@ impl Shared {
             Verb::Init(_) | Verb::Join(_) => {
                 "kubectl tartan manifest prints what sets up the nodes of a cluster"
             }
-            Verb::Mesh { verb: MeshVerb::Rotate } => {
+            Verb::Mesh { verb: MeshVerb::Rotate } | Verb::Encryption { verb: EncryptionVerb::Rotate } => {
                 "nodes take the password from a Secret: change it there, and let each change reach all nodes"
             }
             Verb::Denied { follow: true, .. }
@@ -502,9 +568,19 @@ fn named_socket() -> Option<PathBuf> {
     std::env::var_os(SOCKET_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
+pub(crate) fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
     let part = |text: &str| text.parse::<NetworkName>().map_err(|error| Usage(error.to_string()));
-    Ok([tartan_rpc::LABS, part(lab)?.as_str(), part(node)?.as_str(), "tartand.sock"].iter().collect())
+    let folder = Path::new(tartan_rpc::LABS).join(part(lab)?.as_str());
+    let of_node = folder.join(part(node)?.as_str());
+    // Without the right to look, the connection reports that.
+    if of_node.try_exists().is_ok_and(|exists| !exists) && folder.is_dir() {
+        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
+        let nodes = entries.filter(|entry| entry.path().join("tartand.toml").exists());
+        let nodes: BTreeSet<String> =
+            nodes.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        return Err(Usage(format!("lab {lab} has no node {node}{}", did_you_mean(node, nodes))));
+    }
+    Ok(of_node.join("tartand.sock"))
 }
 
 /// Reads an address as the prefix that holds nothing else.
@@ -535,6 +611,17 @@ fn kinds_help() -> String {
 }
 
 fn kind(word: &str) -> Result<ObjectKind, String> {
-    let known = || ObjectKind::ALL.map(|kind| kind.words().first().copied().unwrap_or_default()).join(", ");
-    ObjectKind::from_word(word).ok_or_else(|| format!("this release knows {}", known()))
+    ObjectKind::from_word(word).ok_or_else(|| {
+        let words = ObjectKind::ALL.into_iter().flat_map(|kind| kind.words()).chain(&["policies"]);
+        match did_you_mean(&word.to_lowercase(), words) {
+            suggestion if suggestion.is_empty() => {
+                "there is no such kind; `tartan get --help` lists them".into()
+            }
+            suggestion => format!("there is no such kind{suggestion}"),
+        }
+    })
+}
+
+fn listing(word: &str) -> Result<Listing, String> {
+    if ["policies", "policy"].contains(&word) { Ok(Listing::Policies) } else { kind(word).map(Listing::Kind) }
 }

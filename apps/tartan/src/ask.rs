@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tartan_api::explain::{Explain, Explanation};
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
+use tartan_api::verb::ClusterEndpointRow;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::kubectl::AgentPod;
@@ -35,7 +36,7 @@ impl Agent {
     /// [`tartan_rpc::RpcError`] when there is none, [`tartan_api::rpc::Failure`] when it is a refusal.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         match self.answer(request)? {
-            Answer::Ok(value) => self.read(value),
+            Answer::Ok(value) => self.read(crate::older_agent::completed(request, value)),
             Answer::Error(failure) => Err(failure.into()),
         }
     }
@@ -94,6 +95,29 @@ impl Agent {
         self.read(answer)
     }
 
+    /// Returns the pods' interfaces on all nodes.
+    ///
+    /// # Errors
+    /// As [`Agent::ask`].
+    pub(crate) fn all_endpoints(&self) -> Result<Vec<ClusterEndpointRow>> {
+        self.ask_if_known(&Request::AllEndpoints, "cannot list the pods of other nodes")
+    }
+
+    /// Asks what agents of earlier releases do not know. `lack` completes the message for that case.
+    ///
+    /// # Errors
+    /// As [`Agent::ask`].
+    pub(crate) fn ask_if_known<T: DeserializeOwned>(&self, request: &Request, lack: &str) -> Result<T> {
+        self.ask(request).map_err(|error| match says(&error, "unknown variant") {
+            true => {
+                let message =
+                    format!("the agent {} is of an older release, which {lack}; upgrade it", self.place());
+                Failure { code: FailureCode::Invalid, message }.into()
+            }
+            false => error,
+        })
+    }
+
     /// Asks a question about objects. An agent of an earlier release cannot read a request with a Service: it gets the others.
     ///
     /// # Errors
@@ -132,4 +156,11 @@ pub(crate) fn knows_no_services(error: &anyhow::Error) -> bool {
 
 fn says(error: &anyhow::Error, words: &str) -> bool {
     error.downcast_ref::<Failure>().is_some_and(|failure| failure.message.contains(words))
+}
+
+/// Returns true if an agent has answered that something does not exist.
+pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| {
+        cause.downcast_ref::<Failure>().is_some_and(|failure| failure.code == FailureCode::NotFound)
+    })
 }

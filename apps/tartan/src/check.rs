@@ -6,12 +6,16 @@ use anyhow::Result;
 use serde::Serialize;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{CheckRow, NetworkStatus, NodeRow, Status};
-use tartan_model::{Family, NodeName};
+use tartan_model::{Family, HealthState, NodeName};
 
 use crate::ask::Agent;
 use crate::managers;
 use crate::output::say;
+use crate::suggest::{did_you_mean, with_suggestion};
 use crate::table::{self, Rows};
+
+/// The detail of the row `health` on a degraded node.
+const DEGRADED: &str = "pods work, but see the warnings";
 
 /// One thing that was looked at.
 #[derive(Debug, Serialize)]
@@ -25,13 +29,21 @@ impl Rows for Finding {
     const HEADER: &[&str] = &["CHECK", "OK", "DETAIL"];
     const PLURAL: &str = "checks";
     fn cells(&self) -> Vec<String> {
-        vec![self.what.clone(), table::yes(self.ok), self.detail.clone()]
+        let ok = match self.what.as_str() {
+            "warning" => "-".into(),
+            "health" if self.detail == DEGRADED => HealthState::Degraded.to_string(),
+            _ => table::yes(self.ok),
+        };
+        vec![self.what.clone(), ok, self.detail.clone()]
     }
 }
 
 impl Rows for CheckRow {
-    const HEADER: &[&str] =
-        &["NODE", "NETWORK", "PATH", "FROM", "TO", "SMALL", "MTU", "FULL", "OK", "REASON"];
+    const HEADER: &[&str] = &[
+        "NODE", "NETWORK", "PATH", "FROM", "TO", "SMALL", "MTU", "FULL", "OK", "REASON", "LOSS", "PATH MTU",
+    ];
+    const BRIEF: &[&str] = &["NODE", "OK", "PATH", "TO", "SMALL", "FULL", "LOSS", "PATH MTU"];
+    const NOTES: &[&str] = &["REASON"];
     const PLURAL: &str = "paths to other nodes";
     fn cells(&self) -> Vec<String> {
         let time = |ms: Option<f64>| ms.map_or_else(|| "-".into(), |ms| format!("{ms:.2} ms"));
@@ -46,6 +58,8 @@ impl Rows for CheckRow {
             time(self.full_ms),
             table::yes(self.ok),
             self.reason.clone().unwrap_or_else(|| "-".into()),
+            table::percent(self.loss),
+            self.path_mtu.map_or_else(|| "-".into(), |mtu| mtu.to_string()),
         ]
     }
 }
@@ -70,7 +84,11 @@ pub(crate) fn connectivity(agent: &Agent, peers: Vec<NodeName>) -> Result<(Vec<C
     let named = peers.clone();
     // First the nodes: of one that comes meanwhile no way is missed, of one that goes it may be.
     let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes)?;
-    let rows: Vec<CheckRow> = agent.ask(&Request::Probe { peers })?;
+    let names = || nodes.iter().filter(|node| !node.this).map(|node| node.name.as_str());
+    let unknown = named.iter().find(|name| nodes.iter().all(|node| node.name != **name));
+    let suggestion = unknown.map(|name| did_you_mean(name.as_str(), names())).unwrap_or_default();
+    let rows: Vec<CheckRow> =
+        agent.ask(&Request::Probe { peers }).map_err(|error| with_suggestion(error, &suggestion))?;
     // There should be a way to those that were named, else to all with blocks whose agents live.
     let others = nodes.iter().filter(|node| node.alive && !node.this && !node.blocks.is_empty());
     let wanted: Vec<&NodeName> =
@@ -113,7 +131,11 @@ fn findings(status: &Status) -> Vec<Finding> {
     findings.extend(status.warnings.iter().map(|warning| finding("warning", true, warning.clone())));
     findings.extend(status.reasons.iter().map(|reason| finding("health", false, reason.clone())));
     if status.reasons.is_empty() {
-        findings.push(finding("health", status.healthy, "everything wanted is in the kernel".into()));
+        let detail = match status.state {
+            HealthState::Degraded => DEGRADED.into(),
+            _ => "everything wanted is in the kernel".into(),
+        };
+        findings.push(finding("health", status.healthy, detail));
     }
     findings
 }

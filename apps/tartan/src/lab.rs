@@ -23,7 +23,7 @@ Examples:
   tartan lab exec p1 -- ip address         # a command in a pod
   tartan lab node exec n1 -- ip route      # a command on a node
   tartan --lab lab --node n1 peers         # what the agent of a node says
-  tartan lab up --name blue --nodes 5      # a second lab beside the first
+  tartan lab up --lab blue --nodes 5       # a second lab beside the first
   tartan lab down --all                    # nothing is left";
 
 /// A cluster on this machine: real agents and pods in network namespaces, no Kubernetes
@@ -46,12 +46,12 @@ Examples:
   tartan lab up --store etcd --etcd-members 3
   tartan lab up --preset weave --nodes 5               # a mesh without a store
   tartan lab up --set attachment=routed --set vxlan.port=4789
-  tartan lab up --name small --set 'pools=[{cidr: 10.9.0.0/16, blockSize: 28}]'")]
+  tartan lab up --lab small --set 'pools=[{cidr: 10.9.0.0/16, blockSize: 28}]'")]
     Up(Up),
     /// Take a lab down; nothing of it is left
     #[command(after_help = "\
 Examples:
-  tartan lab down --name blue
+  tartan lab down --lab blue
   tartan lab down --all")]
     Down {
         /// Every lab of this machine
@@ -62,7 +62,7 @@ Examples:
     #[command(after_help = "Example: tartan lab list -o json")]
     List,
     /// Show a lab's nodes and pods, with their addresses and the agents' health
-    #[command(after_help = "Example: tartan lab status --name blue")]
+    #[command(after_help = "Example: tartan lab status --lab blue")]
     Status,
     /// Add, reboot or remove a node, or run a command on one
     #[command(subcommand, after_help = "Example: tartan lab node add n4")]
@@ -202,7 +202,12 @@ enum NodeVerb {
         node: LabNode,
     },
     /// Remove a node with its pods
-    #[command(alias = "remove", after_help = "Example: tartan lab node rm n4")]
+    #[command(
+        name = "delete",
+        visible_alias = "rm",
+        alias = "remove",
+        after_help = "Example: tartan lab node delete n4"
+    )]
     Rm {
         /// Its name
         #[arg(id = "lab-node", value_name = "NODE")]
@@ -237,10 +242,12 @@ enum RouterVerb {
 Examples:
   tartan lab up --preset calico
   tartan lab router add r1 --software bird --as 65000
-  tartan lab exec p1 -- ping 198.18.3.1                 # a network behind it, which it announces
-  tartan lab node exec r1 -- ip route                   # the pods' routes, as it has learned them
-Only bird and frr forward packets. exabgp writes every message that it receives into received.json in the router's folder,
-/run/tartan-lab/LAB/ROUTER.")]
+  # a network behind it, which it announces
+  tartan lab exec p1 -- ping 198.18.3.1
+  # the pods' routes, as it has learned them
+  tartan lab node exec r1 -- ip route
+
+Only bird and frr forward packets. exabgp writes every message that it receives into received.json in the router's folder, /run/tartan-lab/LAB/ROUTER.")]
     Add {
         /// Its name
         router: LabNode,
@@ -258,7 +265,12 @@ Only bird and frr forward packets. exabgp writes every message that it receives 
         networks: Vec<Cidr>,
     },
     /// Remove a router
-    #[command(alias = "remove", after_help = "Example: tartan lab router rm r1")]
+    #[command(
+        name = "delete",
+        visible_alias = "rm",
+        alias = "remove",
+        after_help = "Example: tartan lab router delete r1"
+    )]
     Rm {
         /// Its name
         router: LabNode,
@@ -333,7 +345,12 @@ Examples:
         namespace: Option<Name>,
     },
     /// Remove a pod through the plugin
-    #[command(alias = "remove", after_help = "Example: tartan lab pod rm web -n shop")]
+    #[command(
+        name = "delete",
+        visible_alias = "rm",
+        alias = "remove",
+        after_help = "Example: tartan lab pod delete web -n shop"
+    )]
     Rm {
         /// The pod, as NAME or NAMESPACE/NAME
         pod: String,

@@ -6,9 +6,13 @@ mod ask;
 mod bundle;
 mod check;
 mod cluster;
+mod delete;
 #[cfg(test)]
 mod documentation;
+mod explain;
 mod files;
+mod get;
+mod help;
 mod items;
 mod kinds;
 mod kubectl;
@@ -18,13 +22,17 @@ mod managers;
 mod manifest;
 mod mesh;
 mod node;
+mod older_agent;
 mod output;
 mod pages;
 mod policy;
+mod prompt;
 mod router;
 mod secrets;
 mod setup;
+mod suggest;
 mod table;
+mod terminal;
 mod uninstall;
 mod usage;
 mod verbs;
@@ -33,7 +41,7 @@ mod workload;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 
 use args::Cli;
 use files::BadInput;
@@ -49,6 +57,7 @@ const NO_CLUSTER: &str = "this was about this machine, as kubectl is missing or 
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> ExitCode {
     let (cli, note) = read();
+    terminal::Terminal::detect(cli.shared.output == output::Output::Wide);
     verbs::run(cli).unwrap_or_else(|error| {
         say(format_args!("error: {error:#}"));
         if let Some(note) = note {
@@ -63,10 +72,10 @@ pub fn main() -> ExitCode {
 fn read() -> (Cli, Option<&'static str>) {
     let called = std::env::args_os().next().unwrap_or_default();
     if !called.to_string_lossy().ends_with("kubectl-tartan") {
-        let mut matches = Cli::command().bin_name("tartan").get_matches();
+        let mut matches = help::command().bin_name("tartan").get_matches();
         return (Cli::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.exit()), None);
     }
-    let mut matches = Kubectl::add_flags(Cli::command().bin_name("kubectl tartan")).get_matches();
+    let mut matches = Kubectl::add_flags(help::command().bin_name("kubectl tartan")).get_matches();
     let cluster = Kubectl::from_matches(&mut matches);
     let mut cli = Cli::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.exit());
     if cli.shared.names_socket() {

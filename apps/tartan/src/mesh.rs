@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 use tartan_api::mesh::{PasswordTest, PasswordTestRow};
 use tartan_api::rpc::{Failure, FailureCode, Request};
@@ -38,10 +38,14 @@ pub(crate) enum MeshVerb {
         contacts: Vec<String>,
     },
     /// Forget a node whose machine is gone, so that others can have its address blocks
-    #[command(after_help = "\
+    #[command(
+        visible_alias = "delete",
+        after_help = "\
 Examples:
   tartan mesh forget n3
-  tartan mesh forget n3 --force   # it lives: its pods go on, and their addresses may be given to others")]
+  # it lives: its pods go on, and their addresses may be given to others
+  tartan mesh forget n3 --force"
+    )]
     Forget {
         /// Its name or id
         #[arg(id = "forgotten", value_name = "NODE")]
@@ -49,29 +53,48 @@ Examples:
         /// Also if its agent lives
         #[arg(long)]
         force: bool,
+        /// Do not ask on a terminal
+        #[arg(short, long)]
+        yes: bool,
     },
-    /// Make a strong password for the encryption between nodes, and print it or write it to a file
+    /// The same as `tartan encryption password`
+    Password(PasswordArgs),
+    /// The same as `tartan encryption rotate`
+    Rotate,
+}
+
+/// What can be done with the password of the encryption between nodes.
+#[derive(Debug, Subcommand)]
+pub(crate) enum EncryptionVerb {
+    /// Create a strong password, and print it or write it to a file
     #[command(after_help = "\
 Examples:
-  tartan mesh password                                                    # prints one
-  tartan mesh password /etc/tartan/secrets/encryption/password            # writes one that only root can read
-  tartan mesh password --next /etc/tartan/secrets/encryption/password     # the next one, for `tartan mesh rotate`
-Every node needs the same file: copy it to all of them.")]
-    Password {
-        /// The file to write, which must not exist yet
-        file: Option<PathBuf>,
-        /// Add the next password to the file: it is accepted from then on, and not used yet
-        #[arg(long, requires = "file")]
-        next: bool,
-    },
+  tartan encryption password   # prints one
+  tartan encryption password /etc/tartan/secrets/encryption/password
+  tartan encryption password --next /etc/tartan/secrets/encryption/password
+
+Only root can read the file. Every node needs the same one: copy it to all of them.")]
+    Password(PasswordArgs),
     /// Switch this node to the next password if every peer accepts it; the second time, remove the previous one
     #[command(after_help = "\
 Examples:
-  tartan mesh password --next /etc/tartan/secrets/encryption/password     # on one node; copy the file to the others
-  tartan mesh rotate                                                      # on every node
-  tartan mesh rotate                                                      # on every node once more
+  # on one node; then copy the file to the others
+  tartan encryption password --next /etc/tartan/secrets/encryption/password
+  tartan encryption rotate   # on every node
+  tartan encryption rotate   # on every node once more
+
 No packet is lost. If a peer is not ready, nothing is changed, and the exit code is 1.")]
     Rotate,
+}
+
+/// Where a new password goes.
+#[derive(Debug, Args)]
+pub(crate) struct PasswordArgs {
+    /// The file to write, which must not exist yet
+    pub(crate) file: Option<PathBuf>,
+    /// Add the next password to the file: it is accepted from then on, and not used yet
+    #[arg(long, requires = "file")]
+    pub(crate) next: bool,
 }
 
 /// Has a node know others of its mesh, and waits until one of them is in the same.
@@ -128,7 +151,7 @@ pub(crate) fn password(file: Option<PathBuf>, next: bool) -> Result<NewPassword>
     let passwords = match read(&file) {
         Err(error) if is_missing(&error) && !next => PasswordFile::new(password),
         Ok(old) if next => old.prepare(password).ok_or_else(|| {
-            let reason = "has two passwords already: finish the change with `tartan mesh rotate` first";
+            let reason = "has two passwords already: finish the change with `tartan encryption rotate` first";
             Usage(format!("{} {reason}", file.display()))
         })?,
         Ok(_) => {
@@ -174,7 +197,7 @@ impl RotateAction {
             )),
             (RotateAction::Finished, _) => Some((
                 "PreviousPasswordInUse",
-                "it uses the previous password: run `tartan mesh rotate` there first",
+                "it uses the previous password: run `tartan encryption rotate` there first",
             )),
         }
     }
@@ -199,7 +222,7 @@ impl Rotated {
         match self.action {
             Some(RotateAction::Switched) => format!(
                 "this node uses the next password; {file} has the previous one in its second line\n\
-                 next: run `tartan mesh rotate` on every other node, then once more on all of them\n"
+                 next: run `tartan encryption rotate` on every other node, then once more on all of them\n"
             ),
             Some(RotateAction::Finished) => format!("the previous password is removed from {file}\n"),
             None => {
@@ -219,7 +242,7 @@ pub(crate) fn rotate(agent: &Agent) -> Result<Rotated> {
     let passwords = read(&file)?;
     let (action, new) = match passwords.rotation() {
         Rotation::None => {
-            let next = "add one with `tartan mesh password --next` and copy the file to every node";
+            let next = "add one with `tartan encryption password --next` and copy the file to every node";
             return Err(Usage(format!("{} has no next password: {next}", file.display())).into());
         }
         Rotation::Prepared => (RotateAction::Switched, passwords.switch()),

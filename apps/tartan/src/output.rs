@@ -7,12 +7,16 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::Serialize;
 
+use crate::terminal::escape_sequence;
+
 /// Forms of an answer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people
+    /// For people; on a terminal, the columns that fit
     #[default]
     Table,
+    /// All columns, as in a pipe
+    Wide,
     /// For programs; the field names are stable
     Json,
     /// Objects as `apply` reads them
@@ -41,7 +45,23 @@ pub(crate) fn offer(text: &str) -> Result<bool> {
 
 /// Writes an answer for people to standard output.
 pub(crate) fn print_text(text: &str) -> Result<()> {
-    print(&harmless(text))
+    offer_text(text).map(drop)
+}
+
+/// Writes as [`print_text`] does, and returns whether anybody still reads it.
+pub(crate) fn offer_text(text: &str) -> Result<bool> {
+    let mut colored = String::new();
+    for part in text.split_inclusive(|mark| escape_sequence(mark).is_some()) {
+        match part
+            .char_indices()
+            .next_back()
+            .and_then(|(end, mark)| Some((part.get(..end)?, escape_sequence(mark)?)))
+        {
+            Some((words, sequence)) => colored = colored + &harmless(words) + sequence,
+            None => colored += &harmless(part),
+        }
+    }
+    offer(&colored)
 }
 
 /// Replaces control characters: names and messages from elsewhere must not steer the terminal.

@@ -65,8 +65,8 @@ mod tests {
         let name = format!("{path} {}", command.get_name());
         // Faults stand there three times: they are added, also without that word, and healed by the same words.
         let is_repeated = |verb: &Command| match name.as_str() {
-            "tartan lab fault" => !["add", "rm", "clear"].contains(&verb.get_name()),
-            "tartan lab fault rm" => true,
+            "tartan lab fault" => !["add", "delete", "clear"].contains(&verb.get_name()),
+            "tartan lab fault delete" => true,
             _ => false,
         };
         let shown = command.get_subcommands().filter(|verb| is_shown(verb) && !is_repeated(verb));

@@ -33,10 +33,7 @@ pub(crate) use graph::Graph;
 /// When the files are wrong, or the agent does not answer.
 pub(crate) fn plan(agent: impl FnOnce() -> Result<Agent>, args: &PlanArgs) -> Result<Plan> {
     let (Some(from), Some(to)) = (&args.from, &args.to) else {
-        let agent = agent()?;
-        let objects = files::read(&args.files, &Reading::default())?;
-        warn_of_unmatched(&agent, &objects);
-        return agent.ask_about(objects, |objects| Request::Plan { objects });
+        return plan_of(&agent()?, files::read(&args.files, &Reading::default())?);
     };
     let (before, after) = (site(std::slice::from_ref(from))?, site(std::slice::from_ref(to))?);
     let (found, words) =
@@ -48,6 +45,15 @@ pub(crate) fn plan(agent: impl FnOnce() -> Result<Agent>, args: &PlanArgs) -> Re
     unmatched.iter().filter(|it| is_new(it)).for_each(|finding| warn(&finding.row(&called)));
     let verdicts = found.changes.iter().map(|change| change.row(&called, &words)).collect();
     Ok(Plan { verdicts, left_out: found.left_out, ..Plan::default() })
+}
+
+/// Returns what these objects would change.
+///
+/// # Errors
+/// Fails if an object is refused, or the agent does not answer.
+pub(crate) fn plan_of(agent: &Agent, objects: Vec<Object>) -> Result<Plan> {
+    warn_of_unmatched(agent, &objects);
+    agent.ask_about(objects, |objects| Request::Plan { objects })
 }
 
 /// Warns of selectors in these objects that match nothing in the cluster: a typing mistake in one leaves a pod open.

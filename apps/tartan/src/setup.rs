@@ -26,6 +26,7 @@ use tartan_objects::object::{Object, ObjectKind};
 use crate::args::{Init, Join, SetupPlaces, Shared};
 use crate::ask::Agent;
 use crate::output::{Output, json, print, print_text};
+use crate::prompt::Prompt;
 use crate::usage::Usage;
 use crate::waiting::waiting_for;
 use crate::{managers, mesh};
@@ -76,6 +77,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
     // Before anything is changed. The usual range is looked at where it is chosen.
     if let Some(pools) = pools.as_deref().filter(|_| shared.lab.is_none()) {
         ranges::check(pools)?;
+        ranges::confirm_routes(pools, Prompt::new(args.yes))?;
     }
     let is_weave = args.preset == Some(Preset::Weave);
     // A lab's nodes have theirs.
@@ -293,7 +295,9 @@ fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: b
     if known.is_empty() {
         if is_here && args.pools.is_empty() {
             let range = usual_range(args.preset.unwrap_or(Preset::Flannel));
-            ranges::check(&[Pool::new(range.parse()?, None)?])?;
+            let pools = [Pool::new(range.parse()?, None)?];
+            ranges::check(&pools)?;
+            ranges::confirm_routes(&pools, Prompt::new(args.yes))?;
         }
     } else if args.preset.is_some() || !args.pools.is_empty() {
         let change =

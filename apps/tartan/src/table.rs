@@ -6,6 +6,7 @@ mod denied;
 mod explain;
 mod fields;
 mod forecast;
+mod layout;
 mod mesh;
 mod nodes;
 mod objects;
@@ -15,24 +16,26 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 
-use comfy_table::Table;
 use tartan_api::verb::{
-    Action, AgentState, Applied, EndpointRow, Guards, IpamRow, Left, NextHopRow, NodeRow, PeerHealth,
-    PeerRow, Plan, RouteRow, Setting, Status, UninstallPlan, Uninstalled, UplinkStatus,
+    Action, AgentState, Applied, ClusterEndpointRow, EndpointRow, Guards, IpamRow, Left, NextHopRow, NodeRow,
+    PeerHealth, PeerRow, Plan, RouteRow, Setting, Status, UninstallPlan, Uninstalled, UplinkStatus,
 };
-use tartan_model::{Attachment, HostPort};
+use tartan_model::{Attachment, HealthState, HostPort};
+
+use crate::terminal::{Terminal, Tone};
 
 use denied::reason_word;
 
-pub(crate) use denied::{denied, denied_line};
+use layout::{flowed, when};
+
+pub(crate) use denied::{DeniedLines, denied};
 pub(crate) use explain::explanation;
 pub(crate) use forecast::{ending, group, ports};
+pub(crate) use layout::Layout;
 pub(crate) use mesh::mesh;
 pub(crate) use nodes::{by_node, cluster_uninstall_plan, cluster_uninstalled, parts, statuses};
-pub(crate) use objects::objects;
+pub(crate) use objects::{nodes_with_objects, objects, pods_with_objects};
 
-/// Spaces between two columns.
-const GAP: u16 = 3;
 /// How many published ports of a container are listed one by one.
 const MAX_PORTS: usize = 8;
 
@@ -40,6 +43,10 @@ const MAX_PORTS: usize = 8;
 pub(crate) trait Rows {
     /// The columns' names.
     const HEADER: &[&str];
+    /// The columns that a terminal shows. Empty for all but the notes.
+    const BRIEF: &[&str] = &[];
+    /// The columns that a terminal shows below their row.
+    const NOTES: &[&str] = &[];
     /// What there are no rows of.
     const PLURAL: &str;
     /// The cells.
@@ -51,22 +58,31 @@ pub(crate) fn render<T: Rows>(rows: &[T]) -> String {
     if rows.is_empty() {
         return format!("no {}\n", T::PLURAL);
     }
-    lines(T::HEADER, rows.iter().map(T::cells))
+    Layout { header: T::HEADER, brief: T::BRIEF, notes: T::NOTES }.render(rows.iter().map(T::cells))
 }
 
 impl Rows for NodeRow {
-    const HEADER: &[&str] = &["NAME", "ALIVE", "THIS", "ADDRESSES", "CALLS PODS FROM", "BLOCKS", "ID"];
+    const HEADER: &[&str] =
+        &["NAME", "ALIVE", "THIS", "ADDRESSES", "CALLS PODS FROM", "BLOCKS", "ID", "STATE", "REASON"];
+    const BRIEF: &[&str] = &["NAME", "STATE", "ALIVE", "THIS", "ADDRESSES", "BLOCKS"];
+    const NOTES: &[&str] = &["REASON"];
     const PLURAL: &str = "nodes";
     fn cells(&self) -> Vec<String> {
         let this = if self.this { "*" } else { "" };
         vec![
             self.name.to_string(),
-            yes(self.alive),
+            if self.alive_known { yes(self.alive) } else { "unknown".into() },
             this.into(),
             list(&self.addresses),
             list(&self.calls_pods_from),
             list(&self.blocks),
             self.id.to_string(),
+            self.state.to_string(),
+            match self.conditions.as_slice() {
+                [] => "-".into(),
+                [only] => only.message.clone(),
+                [first, more @ ..] => format!("{} (and {} more)", first.message, more.len()),
+            },
         ]
     }
 }
@@ -83,7 +99,12 @@ impl Rows for PeerRow {
         "SINCE",
         "BLOCKS",
         "REJECTED PATHS",
+        "LOSS",
+        "PATH MTU",
+        "REASON",
     ];
+    const BRIEF: &[&str] = &["NODE", "HEALTH", "PATH", "ENCRYPTED", "LOSS", "RTT", "MTU", "SINCE"];
+    const NOTES: &[&str] = &["REASON", "REJECTED PATHS"];
     const PLURAL: &str = "peers";
     fn cells(&self) -> Vec<String> {
         let rejected = self.blocked.iter().map(|rejected| format!("{}: {}", rejected.path, rejected.reason));
@@ -98,6 +119,9 @@ impl Rows for PeerRow {
             some(self.since.as_ref()),
             list(&self.blocks),
             some(Some(rejected.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())),
+            percent(self.loss),
+            some(self.path_mtu),
+            some(self.reason.as_ref()),
         ]
     }
 }
@@ -115,7 +139,9 @@ impl Rows for EndpointRow {
         "MAC",
         "CONTAINER",
         "INTERFACE",
+        "LABELS",
     ];
+    const BRIEF: &[&str] = &["POD", "READY", "ADDRESSES", "LABELS", "PORTS", "DENIED"];
     const PLURAL: &str = "endpoints";
     fn cells(&self) -> Vec<String> {
         vec![
@@ -135,8 +161,28 @@ impl Rows for EndpointRow {
             // Runtimes tell containers by their first twelve characters too; -o json has all.
             self.container.as_str().chars().take(12).collect(),
             self.interface.to_string(),
+            label_list(&self.labels),
         ]
     }
+}
+
+impl Rows for ClusterEndpointRow {
+    const HEADER: &[&str] = &["POD", "NODE", "NETWORK", "ADDRESSES", "LABELS"];
+    const BRIEF: &[&str] = &["POD", "NODE", "ADDRESSES", "LABELS"];
+    const PLURAL: &str = "endpoints";
+    fn cells(&self) -> Vec<String> {
+        let ClusterEndpointRow { pod, node, network, addresses, labels, .. } = self;
+        vec![pod.to_string(), node.clone(), network.to_string(), list(addresses), label_list(labels)]
+    }
+}
+
+fn label_list(labels: &BTreeMap<String, String>) -> String {
+    list(&labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
+}
+
+/// Returns a fraction as a percentage.
+pub(crate) fn percent(fraction: Option<f64>) -> String {
+    some(fraction.map(|fraction| format!("{:.0}%", fraction * 100.0)))
 }
 
 /// A port of the node, and the pod's that it leads to, as Docker and podman write them.
@@ -151,6 +197,7 @@ fn published(port: &HostPort) -> String {
 
 impl Rows for IpamRow {
     const HEADER: &[&str] = &["NETWORK", "POOL", "BLOCK", "NODE", "USED", "CAPACITY"];
+    const BRIEF: &[&str] = &["NETWORK", "BLOCK", "NODE", "USED", "CAPACITY"];
     const PLURAL: &str = "blocks";
     fn cells(&self) -> Vec<String> {
         vec![
@@ -283,16 +330,28 @@ pub(crate) fn left(left: &Left) -> String {
     text
 }
 
-/// The steps, then the notes, then what it means for connections.
-pub(crate) fn plan(plan: &Plan) -> String {
-    let steps = plan.steps.iter().map(|step| clean(step) + "\n");
-    let notes = plan.notes.iter().map(|note| format!("note: {}\n", clean(note)));
+/// Returns a plan with its effects first. `lists_steps` adds each change in the kernel.
+pub(crate) fn plan(plan: &Plan, lists_steps: bool) -> String {
+    let mut text = String::new();
+    text.extend(
+        plan.outages
+            .iter()
+            .map(|outage| format!("{} {}\n", Tone::Bad.paint("outage:"), clean(&outage.message))),
+    );
+    text.extend(plan.changes.iter().map(|change| clean(change) + "\n"));
+    text.extend(plan.notes.iter().map(|note| format!("note: {}\n", clean(note))));
     let connections = forecast::connections(plan);
-    let text: String = steps.chain(notes).chain([connections.clone()]).collect();
-    match (plan.steps.as_slice(), connections.as_str()) {
-        ([], "") => format!("nothing to change\n{text}"),
-        ([], _) => format!("nothing to change in this node's kernel\n{text}"),
-        _ => text,
+    let has_effects = !(plan.outages.is_empty() && plan.changes.is_empty() && connections.is_empty());
+    let mut text = (flowed(&text) + &connections).trim_start().to_owned();
+    if has_effects {
+        text += "\n";
+    }
+    text + &match plan.steps.len() {
+        0 if has_effects => "nothing to change in this node's kernel\n".into(),
+        0 => "nothing to change\n".into(),
+        _ if lists_steps => flowed(&plan.steps.iter().map(|step| clean(step) + "\n").collect::<String>()),
+        1 => "1 change in this node's kernel; --verbose lists it\n".into(),
+        count => format!("{count} changes in this node's kernel; --verbose lists them\n"),
     }
 }
 
@@ -300,7 +359,7 @@ pub(crate) fn plan(plan: &Plan) -> String {
 pub(crate) fn comparison(plan: &Plan) -> String {
     let text = forecast::connections(plan);
     match text.trim_start() {
-        "" => "no connection would be judged otherwise\n".into(),
+        "" => "no verdict would change\n".into(),
         text => text.into(),
     }
 }
@@ -309,12 +368,20 @@ pub(crate) fn comparison(plan: &Plan) -> String {
 pub(crate) fn status(status: &Status) -> String {
     let mut rows = vec![
         row("node", format!("{} ({})", status.node, status.id)),
-        row("health", if status.healthy { "healthy" } else { "not healthy" }),
+        row(
+            "health",
+            match status.state {
+                _ if !status.healthy => "not healthy",
+                HealthState::Degraded => "degraded",
+                _ => "healthy",
+            },
+        ),
     ];
     rows.extend(status.reasons.iter().map(|reason| row("", reason)));
     rows.extend(status.warnings.iter().map(|warning| row("warning", warning)));
     let connected = if status.store.connected { "connected" } else { "not connected" };
-    rows.push(row("agent", format!("{}, since {}", status.version, status.since)));
+    let since = if Terminal::get().is_some() { "started" } else { "since" };
+    rows.push(row("agent", format!("{}, {since} {}", status.version, when(&status.since))));
     rows.push(row("store", format!("{}, {connected}", status.store.kind)));
     rows.push(row("fabric", &status.fabric));
     rows.push(row("uplink", status.uplink.as_ref().map_or_else(|| "-".into(), uplink)));
@@ -334,7 +401,8 @@ pub(crate) fn status(status: &Status) -> String {
     if !status.name_servers.is_empty() {
         rows.push(row("names", format!("*.tartan at {}", list(&status.name_servers))));
     }
-    rows.push(row("last error", status.last_error.as_deref().unwrap_or("none")));
+    let time = status.last_error_at.as_deref().map(|time| format!("{}: ", when(time))).unwrap_or_default();
+    rows.push(row("last error", time + status.last_error.as_deref().unwrap_or("none")));
     lines(&[], rows.into_iter())
 }
 
@@ -346,18 +414,9 @@ fn row(name: &str, value: impl Display) -> Vec<String> {
     vec![name.into(), value.to_string()]
 }
 
-/// Columns as wide as their longest cell; a header of nothing is left out.
+/// Returns a table of which a terminal shows all columns. A header of nothing is left out.
 fn lines(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_style(comfy_table::presets::NOTHING);
-    if !header.is_empty() {
-        table.set_header(header);
-    }
-    table.add_rows(rows.map(|cells| cells.iter().map(|cell| clean(cell)).collect::<Vec<_>>()));
-    for column in table.column_iter_mut() {
-        column.set_padding((0, GAP));
-    }
-    table.lines().map(|line| line.trim_end().to_string() + "\n").collect()
+    Layout { header, ..Layout::default() }.render(rows)
 }
 
 /// Text from elsewhere must not steer the terminal.
@@ -374,7 +433,7 @@ fn list(values: &[impl Display]) -> String {
     if values.is_empty() { "-".into() } else { values.join(",") }
 }
 
-/// Refused packets by reason.
+/// Denied packets by reason.
 fn by_reason(denied: &BTreeMap<String, u64>) -> String {
     let reasons: Vec<String> =
         denied.iter().map(|(reason, packets)| format!("{}:{packets}", reason_word(reason))).collect();

@@ -10,28 +10,25 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tartan_api::VERSION;
-use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::mesh::MeshStatus;
-use tartan_api::rpc::{Failure, FailureCode, Leave, Request};
-use tartan_api::verb::{
-    Applied, BgpRouteRow, DeniedConnection, DeniedRow, EndingConnection, IpamRow, Left, Status,
-};
-use tartan_model::{Cidr, Family, Name, NameError, NetworkName, ProtocolNumber};
+use tartan_api::rpc::Request;
+use tartan_api::verb::{BgpRouteRow, DeniedConnection, DeniedRow, EndingConnection, IpamRow, Status};
+use tartan_model::{Cidr, Name, NetworkName};
 use tartan_objects::flannel;
-use tartan_objects::object::{Object, ObjectKind};
 
-use crate::args::{BgpVerb, Check, Cli, ExplainArgs, ImportVerb, NodeVerb, PolicyVerb, Shared, Verb};
-use crate::ask::{Agent, knows_no_services};
+use crate::args::{BgpVerb, Check, Cli, ImportVerb, NodeVerb, PolicyVerb, Shared, Verb};
+use crate::ask::Agent;
 use crate::bundle::Place;
 use crate::manifest::Reading;
-use crate::mesh::MeshVerb;
-use crate::output::{Output, json, offer, print, print_text, say};
+use crate::mesh::{EncryptionVerb, MeshVerb};
+use crate::output::{Output, json, offer, offer_text, print, print_text, say};
 use crate::policy::Graph;
+use crate::prompt::Prompt;
 use crate::table::{self, Rows};
 use crate::usage::Usage;
 use crate::{
-    apply, bundle, check, cluster, files, kubernetes, lab, mesh, node, pages, policy, router, setup,
-    uninstall,
+    apply, bundle, check, cluster, delete, explain, files, get, kubernetes, lab, mesh, node, pages, policy,
+    router, setup, uninstall,
 };
 
 /// How often `denied -f` looks.
@@ -54,15 +51,22 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode> {
         Verb::Lab(verb) => return lab::run(verb, shared.lab.as_deref(), shared.output),
         Verb::Status => return status(&shared),
         Verb::Nodes => {
-            let rows: Vec<tartan_api::verb::NodeRow> = agent(&shared)?.ask(&Request::Nodes)?;
+            let mut rows: Vec<tartan_api::verb::NodeRow> = agent(&shared)?.ask(&Request::Nodes)?;
+            if let Some(cluster) = &shared.cluster {
+                cluster.mark_stopped_agents(&mut rows)?;
+            }
             show(&shared, &rows, || table::render(&rows))?;
         }
         Verb::Peers => rows::<tartan_api::verb::PeerRow>(&shared, &Request::Peers)?,
-        Verb::Endpoints => rows::<tartan_api::verb::EndpointRow>(&shared, &Request::Endpoints)?,
+        Verb::Endpoints { all: false } => {
+            rows::<tartan_api::verb::EndpointRow>(&shared, &Request::Endpoints)?
+        }
+        Verb::Endpoints { all: true } => pods(&shared, None)?,
+        Verb::Pods { namespace } => pods(&shared, namespace.as_ref())?,
         Verb::Denied { staged: true, .. } => staged(&shared)?,
         Verb::Denied { follow: false, .. } => denied(&shared)?,
         Verb::Denied { follow: true, .. } => follow_denied(&shared)?,
-        Verb::Explain(args) => return explain(&shared, args),
+        Verb::Explain(args) => return explain::run(&shared, args),
         Verb::Macs => rows::<tartan_api::verb::MacRow>(&shared, &Request::Macs)?,
         Verb::Ipam => ipam(&shared)?,
         Verb::Routes => rows::<tartan_api::verb::RouteRow>(&shared, &Request::Routes)?,
@@ -84,15 +88,15 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode> {
             mesh::connect(&agent(&shared)?, &contacts, false)?;
             show(&shared, &json!({"connected": true}), || "connected: they are in one mesh\n".into())?;
         }
-        Verb::Mesh { verb: MeshVerb::Forget { name, force } } => {
-            let left: Left = agent(&shared)?.ask(&Request::MeshForget { node: name, force })?;
-            show(&shared, &left, || table::left(&left))?;
+        Verb::Mesh { verb: MeshVerb::Forget { name, force, yes } } => {
+            delete::forget(&shared, name, force, Prompt::new(yes))?
         }
-        Verb::Mesh { verb: MeshVerb::Password { file, next } } => {
-            let password = mesh::password(file, next)?;
+        Verb::Mesh { verb: MeshVerb::Password(args) }
+        | Verb::Encryption { verb: EncryptionVerb::Password(args) } => {
+            let password = mesh::password(args.file, args.next)?;
             show(&shared, &password, || password.text())?;
         }
-        Verb::Mesh { verb: MeshVerb::Rotate } => {
+        Verb::Mesh { verb: MeshVerb::Rotate } | Verb::Encryption { verb: EncryptionVerb::Rotate } => {
             let rotated = mesh::rotate(&agent(&shared)?)?;
             show(&shared, &rotated, || rotated.text())?;
             return Ok(code(rotated.is_done()));
@@ -100,28 +104,41 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode> {
         Verb::Plan(args) => {
             let plan = policy::plan(|| agent(&shared), &args)?;
             let is_compared = args.from.is_some();
-            show(&shared, &plan, || if is_compared { table::comparison(&plan) } else { table::plan(&plan) })?;
-            return Ok(code(!args.check || (plan.verdicts.is_empty() && plan.connections.is_empty())));
+            show(&shared, &plan, || {
+                if is_compared {
+                    table::comparison(&plan)
+                } else {
+                    table::plan(&plan, args.verbose || args.files.is_empty())
+                }
+            })?;
+            let is_harmless =
+                plan.verdicts.is_empty() && plan.connections.is_empty() && plan.outages.is_empty();
+            return Ok(code(!args.check || is_harmless));
         }
         Verb::Policy { verb } => return policies(&shared, verb),
-        Verb::Apply { files, wait, namespace, strict } => {
+        Verb::Apply { files, wait, namespace, strict, dry_run, yes } => {
             let agent = agent(&shared)?;
             let objects = files::read(&files, &Reading { namespace, strict, ..Reading::default() })?;
-            apply::apply(&agent, objects, wait, |applied| {
+            if dry_run {
+                say(format_args!(
+                    "note: nothing is written; `tartan plan` shows the same, and has more options"
+                ));
+                let plan = policy::plan_of(&agent, objects)?;
+                return show(&shared, &plan, || table::plan(&plan, false)).map(|()| ExitCode::SUCCESS);
+            }
+            apply::apply(&agent, objects, wait, Prompt::new(yes), |applied| {
                 show(&shared, &applied, || applied.iter().map(table::applied).collect())
             })?;
         }
-        Verb::Get { kind, name, namespace } => get(&shared, kind, name, namespace.as_ref())?,
-        Verb::Delete { files, namespace, .. } if !files.is_empty() => {
-            return delete_all(&shared, &files, namespace);
+        Verb::Get { kind, name, namespace } => get::run(&shared, kind, name.as_deref(), namespace.as_ref())?,
+        Verb::Delete { files, namespace, yes, .. } if !files.is_empty() => {
+            return delete::all(&shared, &files, namespace, Prompt::new(yes));
         }
-        Verb::Delete { kind, name, namespace, .. } => {
+        Verb::Delete { kind, name, namespace, yes, .. } => {
             let (Some(kind), Some(name)) = (kind, name) else {
                 return Err(Usage("name a kind and an object, or files with -f".into()).into());
             };
-            let name = checked_name(kind, &name, namespace.as_ref())?;
-            let applied: Applied = agent(&shared)?.ask(&Request::Delete { kind, name })?;
-            show(&shared, &applied, || table::applied(&applied))?;
+            delete::one(&shared, kind, &name, namespace.as_ref(), Prompt::new(yes))?;
         }
         Verb::Init(args) => setup::init(&shared, &args)?,
         Verb::Join(args) => setup::join(&shared, args)?,
@@ -137,12 +154,8 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode> {
             let labelled = node::label(&agent(&shared)?, name, &changes)?;
             show(&shared, &labelled, || labelled.text())?;
         }
-        Verb::Node { verb: NodeVerb::Leave { name, force } } => {
-            let leave = Leave { node: name, force, without_store: false };
-            let left: Left = agent(&shared)?.ask(&Request::Leave(leave))?;
-            show(&shared, &left, || table::left(&left))?;
-            // It is out of the cluster, and not all of it is gone.
-            return Ok(if left.stays.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        Verb::Node { verb: NodeVerb::Leave { name, force, yes } } => {
+            return delete::leave(&shared, name, force, Prompt::new(yes));
         }
         Verb::Check { what: None } => {
             // A lab's nodes have no machine of their own, and those of a cluster are others.
@@ -166,58 +179,8 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn explain(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
-    let ExplainArgs { source, destination, namespace, protocol, family, source_port, icmp, http } = args;
-    let source = source.within(namespace.as_ref());
-    let destination = destination.within(namespace.as_ref());
-    let usual = ProtocolNumber(if icmp.is_some() { 1 } else { 6 });
-    let protocol = protocol.unwrap_or(usual);
-    if protocol.has_ports() && destination.port.is_none() {
-        return Err(Usage(format!("{protocol} needs a port: add it after a colon, as in web:80")).into());
-    }
-    if !protocol.has_ports() && (destination.port.is_some() || source_port.is_some()) {
-        let instead = "leave out --source-port, and the colon and what follows";
-        return Err(Usage(format!("{protocol} has no ports: {instead}")).into());
-    }
-    if icmp.is_some() && protocol.has_ports() {
-        return Err(Usage(format!("{protocol} has no types: leave out --icmp, or --protocol")).into());
-    }
-    if http.is_some() && protocol != ProtocolNumber(6) {
-        return Err(Usage("requests are made by tcp: leave out --http, or --protocol".into()).into());
-    }
-    let (port, family) = (destination.port.unwrap_or_default(), family.map(Family::from));
-    let destination = destination.party;
-    let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
-    let agent = match shared.all_nodes() {
-        Some(cluster) => cluster.agent_of(&asked.source)?,
-        None => agent(shared)?,
-    };
-    let explanation = agent.explain(&asked)?;
-    show(shared, &explanation, || {
-        table::explanation(&asked, &explanation, unused_route(&agent, &asked, &explanation).as_ref())
-    })?;
-    Ok(if explanation.verdict == Verdict::Allow { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// The closest route to a server outside that BGP peers announce, if the node uses none of them.
-fn unused_route(agent: &Agent, asked: &Explain, told: &Explanation) -> Option<BgpRouteRow> {
-    // Pods of this node are reached without a route to others.
-    let is_outside = matches!(asked.destination, Party::Address(_));
-    // The MTU is only known of packets that start on this node.
-    let has_way = told.path.is_some() || told.route.is_some() || told.mtu.is_none();
-    if !is_outside || has_way || told.verdict != Verdict::Allow {
-        return None;
-    }
-    // What the agent cannot say of routes is no reason to leave out what it said of policies.
-    let mut routes = bgp_routes(agent, Some(Cidr::host(told.to))).unwrap_or_default();
-    // Everybody announces default routes, and nodes use none.
-    routes.retain(|route| route.prefix.length() > 0);
-    let is_used = routes.iter().any(|route| route.best);
-    routes.into_iter().max_by_key(|route| route.prefix.length()).filter(|_| !is_used)
-}
-
 /// The paths to a prefix and to its parts. Of a single address, those to all prefixes that it is in.
-fn bgp_routes(agent: &Agent, range: Option<Cidr>) -> Result<Vec<BgpRouteRow>> {
+pub(crate) fn bgp_routes(agent: &Agent, range: Option<Cidr>) -> Result<Vec<BgpRouteRow>> {
     let Some(address) = range.filter(|range| range.length() == range.family().bits()) else {
         return agent.ask(&Request::BgpRoutes { range });
     };
@@ -249,26 +212,25 @@ fn bundle(shared: &Shared, file: &Path, config: PathBuf, log: Option<PathBuf>) -
     }
     let names: Vec<&str> = parts.iter().map(|part| part.name.as_str()).collect();
     show(shared, &json!({"file": file, "parts": names}), || {
-        let list: String = names.iter().map(|name| format!("  {name}\n")).collect();
+        let (file, count) = (file.display(), names.len());
         format!(
-            "{} contains\n{list}Secrets are left out; names and addresses are not. Review it before you share it.\n",
-            file.display()
+            "wrote {file} ({count} files); it has names and addresses but no secrets, so review it before you share it\n"
         )
     })
 }
 
 /// The agent that is asked; any, if those of a whole cluster are meant.
-fn agent(shared: &Shared) -> Result<Agent> {
+pub(crate) fn agent(shared: &Shared) -> Result<Agent> {
     match &shared.cluster {
         Some(cluster) => cluster.agent(shared.node.as_deref()),
         None => Ok(Agent::Socket(shared.socket()?)),
     }
 }
 
-fn show(shared: &Shared, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
+pub(crate) fn show(shared: &Shared, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
     match shared.output {
         Output::Json => print(&json(value)?),
-        Output::Table | Output::Yaml => print_text(&text()),
+        Output::Table | Output::Wide | Output::Yaml => print_text(&text()),
     }
 }
 
@@ -285,6 +247,12 @@ fn rows_of<T: Rows + Serialize + Send>(
         return cluster.ask_all(ask)?.show(shared.output, table::by_node);
     }
     let rows = ask(&agent(shared)?)?;
+    show(shared, &rows, || table::render(&rows))
+}
+
+fn pods(shared: &Shared, namespace: Option<&Name>) -> Result<()> {
+    let mut rows = agent(shared)?.all_endpoints()?;
+    rows.retain(|row| namespace.is_none_or(|namespace| row.pod.namespace.as_str() == namespace.as_str()));
     show(shared, &rows, || table::render(&rows))
 }
 
@@ -380,18 +348,18 @@ fn code(is_well: bool) -> ExitCode {
 /// What is refused from now on: rows with what came since the last look.
 fn follow_denied(shared: &Shared) -> Result<()> {
     let agent = agent(shared)?;
+    let mut lines = table::DeniedLines::default();
     let mut before: Vec<DeniedRow> = agent.ask(&Request::Denied)?;
     loop {
         std::thread::sleep(LOOK);
         let now: Vec<DeniedRow> = agent.ask(&Request::Denied)?;
-        for row in now.iter().filter_map(|row| since(&before, row)) {
-            let text = match shared.output {
-                Output::Json => json(&row)?,
-                Output::Table | Output::Yaml => table::denied_line(&row),
-            };
-            if !offer(&text)? {
-                return Ok(());
-            }
+        let rows: Vec<DeniedRow> = now.iter().filter_map(|row| since(&before, row)).collect();
+        let is_read = match shared.output {
+            Output::Json => offer(&rows.iter().map(json).collect::<Result<String>>()?)?,
+            Output::Table | Output::Wide | Output::Yaml => offer_text(&lines.next(&rows))?,
+        };
+        if !is_read {
+            return Ok(());
         }
         before = now;
     }
@@ -426,7 +394,9 @@ fn status(shared: &Shared) -> Result<ExitCode> {
         let answers = cluster.ask_all(|agent| agent.ask::<Status>(&Request::Status))?;
         match shared.output {
             Output::Json => print(&json(&answers.with_missing())?)?,
-            Output::Table | Output::Yaml => print_text(&table::statuses(&answers.by_node, &answers.missing))?,
+            Output::Table | Output::Wide | Output::Yaml => {
+                print_text(&table::statuses(&answers.by_node, &answers.missing))?
+            }
         }
         answers.require_all()?;
         return Ok(code(answers.by_node.iter().all(|(_, status)| status.healthy)));
@@ -434,59 +404,6 @@ fn status(shared: &Shared) -> Result<ExitCode> {
     let status: Status = agent(shared)?.ask(&Request::Status)?;
     show(shared, &status, || table::status(&status))?;
     Ok(code(status.healthy))
-}
-
-/// Deletes what files describe. What is gone already is no error, as it is the wish.
-fn delete_all(shared: &Shared, files: &[PathBuf], namespace: Option<Name>) -> Result<ExitCode> {
-    let agent = agent(shared)?;
-    let (mut deleted, mut failed) = (Vec::new(), None);
-    for object in files::read(files, &Reading { namespace, ..Reading::default() })? {
-        let (kind, name) = (object.kind(), object.name());
-        match agent.ask::<Applied>(&Request::Delete { kind, name: name.clone() }) {
-            Ok(applied) => deleted.push(applied),
-            Err(error) if is_not_found(&error) || knows_no_services(&error) => {
-                say(format_args!("{kind} {name} does not exist"));
-            }
-            Err(error) => {
-                failed = Some(error);
-                break;
-            }
-        }
-    }
-    if failed.is_none() || !deleted.is_empty() {
-        show(shared, &deleted, || deleted.iter().map(table::applied).collect())?;
-    }
-    failed.map_or(Ok(ExitCode::SUCCESS), Err)
-}
-
-fn is_not_found(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| {
-        cause.downcast_ref::<Failure>().is_some_and(|failure| failure.code == FailureCode::NotFound)
-    })
-}
-
-fn get(shared: &Shared, kind: ObjectKind, name: Option<String>, namespace: Option<&Name>) -> Result<()> {
-    let name = name.map(|name| checked_name(kind, &name, namespace)).transpose()?;
-    let mut objects: Vec<Object> = agent(shared)?.ask(&Request::Get { kind, name: name.clone() })?;
-    if let Some(namespace) = namespace.filter(|_| kind.is_namespaced()) {
-        let prefix = format!("{namespace}/");
-        objects.retain(|object| object.name().starts_with(&prefix));
-    }
-    if let (Some(name), []) = (name, objects.as_slice()) {
-        let word = kind.words().first().copied().unwrap_or_default();
-        let message = format!("there is no {kind} {name}; `tartan get {word}` lists those that are there");
-        return Err(Failure { code: FailureCode::NotFound, message }.into());
-    }
-    match shared.output {
-        Output::Yaml => print(&yaml(&objects)?),
-        _ => show(shared, &objects, || table::objects(kind, &objects)),
-    }
-}
-
-/// Documents that `apply` reads.
-fn yaml(objects: &[Object]) -> Result<String> {
-    let documents = objects.iter().map(serde_saphyr::to_string).collect::<Result<Vec<_>, _>>()?;
-    Ok(documents.join("---\n"))
 }
 
 fn import_flannel(shared: &Shared, file: &Path, network: &NetworkName) -> Result<()> {
@@ -498,29 +415,6 @@ fn import_flannel(shared: &Shared, file: &Path, network: &NetworkName) -> Result
     }
     match shared.output {
         Output::Json => print(&json(&imported.network)?),
-        Output::Table | Output::Yaml => print(&serde_saphyr::to_string(&imported.network)?),
-    }
-}
-
-/// The whole name of an object of a kind: with its namespace, `default` unless given, if the kind lives in namespaces.
-fn checked_name(kind: ObjectKind, name: &str, namespace: Option<&Name>) -> Result<String, Usage> {
-    let usage = |error: NameError| Usage(error.to_string());
-    let (namespace, name) = match name.split_once('/') {
-        Some((_, name)) if !kind.is_namespaced() => {
-            return Err(Usage(format!("a {kind} has no namespace: write only its name, {name:?}")));
-        }
-        Some((namespace, name)) => (namespace, name),
-        None => (namespace.map_or("default", Name::as_str), name),
-    };
-    match kind {
-        ObjectKind::ClusterNetwork | ObjectKind::Namespace => {
-            name.parse::<NetworkName>().map(String::from).map_err(usage)
-        }
-        kind if kind.is_namespaced() => {
-            let namespace: NetworkName = namespace.parse().map_err(usage)?;
-            let name: Name = name.parse().map_err(usage)?;
-            Ok(format!("{namespace}/{name}"))
-        }
-        _ => name.parse::<Name>().map(String::from).map_err(usage),
+        Output::Table | Output::Wide | Output::Yaml => print(&serde_saphyr::to_string(&imported.network)?),
     }
 }

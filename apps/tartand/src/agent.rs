@@ -20,7 +20,7 @@ use crate::authorizer::Authorizer;
 use crate::cluster::{ClusterBackend, ClusterSync, Exit};
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
-use crate::health::Prober;
+use crate::health::{HealthPublisher, Prober};
 use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
 use crate::metrics::Metrics;
@@ -29,7 +29,7 @@ use crate::node::Identity;
 use crate::pods::{PodRequest, Pods};
 use crate::poll::PollSet;
 use crate::proxies::Proxies;
-use crate::query::{Query, View};
+use crate::query::{ClusterHealth, Query, View};
 use crate::reply::failure;
 use crate::routing::{RouteSink, Routing};
 use crate::service::Watchdog;
@@ -91,6 +91,7 @@ pub struct Agent<K> {
     names: NameStatus,
     cluster: ClusterSync,
     prober: Prober,
+    health: HealthPublisher,
     tunnel: Tunnel,
     denials: DenialLog,
     installation: Installation,
@@ -138,6 +139,7 @@ impl<K: NodeKernel> Agent<K> {
             names: NameStatus::default(),
             cluster: ClusterSync::new(parts.cluster),
             prober,
+            health: HealthPublisher::new(now),
             tunnel: Tunnel::new(parts.tunnel, now),
             denials,
             installation: parts.installation,
@@ -221,8 +223,18 @@ impl<K: NodeKernel> Agent<K> {
             self.proxies.deadline(),
             self.cluster.deadline(),
             self.tunnel.deadline(),
+            self.health_deadline(),
         ];
         components.into_iter().flatten().chain(at_once).min()
+    }
+
+    /// Returns when this node's health is to be assessed. Before the initial sync there is no cluster to report it to.
+    fn health_deadline(&self) -> Option<Instant> {
+        self.state.world().local.in_sync().then(|| self.health.deadline())
+    }
+
+    fn is_health_due(&self, now: Instant) -> bool {
+        self.health_deadline().is_some_and(|at| at <= now)
     }
 
     /// Takes in everything that has happened, and does what follows from it.
@@ -291,11 +303,15 @@ impl<K: NodeKernel> Agent<K> {
 
     /// Reads again what nothing reports and somebody wants to know.
     fn refresh(&mut self, queries: &[Query], now: Instant) {
-        let mut needs = queries.iter().fold(Needs::NOTHING, |needs, query| needs.and(query.needs));
+        let own = if self.is_health_due(now) { Needs::HEALTH } else { Needs::NOTHING };
+        let mut needs = queries.iter().fold(own, |needs, query| needs.and(query.needs));
         // Only a person who looks at the node wants to know whom a silent proxy lets in.
         let is_person = needs.foreign_rules == Freshness::Now;
         needs.connections |= is_person && self.proxies.has_silent(&self.state, now);
         self.kernel.refresh(needs, &self.state, now);
+        if needs.probes {
+            self.prober.verify_soon(now);
+        }
         if needs.kernel {
             self.state.check_journal();
         }
@@ -348,9 +364,15 @@ impl<K: NodeKernel> Agent<K> {
             now,
         };
         queries.into_iter().for_each(|query| query.run(&view));
+        let summary = self.is_health_due(now).then(|| ClusterHealth::summary(&view));
         if self.cluster.has_barriers() {
             let reasons = view.unconfirmed();
             self.cluster.answer_barriers(reasons, now);
+        }
+        let peers = || self.state.world().peers.iter().count();
+        if let Some(changed) = summary.and_then(|summary| self.health.offer(summary, peers(), now)) {
+            self.cluster.set_health(changed);
+            self.cluster.reconcile();
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tartan_api::conflist::{FILE, LOOPBACK, PLUGIN, is_config};
+use tartan_model::{Port, SleeveEnd};
 use tartan_objects::network::Settings;
 use tracing::warn;
 
@@ -23,6 +24,8 @@ pub struct Installation {
     plugins: Option<Directory>,
     /// The keys that the manifest names for the network `default`.
     settings: Settings,
+    password_file: PathBuf,
+    sleeve_port: Option<Port>,
 }
 
 #[derive(Debug, Clone)]
@@ -49,7 +52,17 @@ impl Installation {
             settings.inspect_err(|error| warn!("cannot read {}: {error}", path.display())).ok()
         };
         let settings = manifest.manifest_network.as_deref().and_then(read).unwrap_or_default();
-        Installation { configs, plugins, settings }
+        let (password_file, sleeve_port) = (config.password_file.clone(), Some(config.sleeve_port));
+        Installation { configs, plugins, settings, password_file, sleeve_port }
+    }
+
+    /// Returns true if the password file exists and is not empty. The tunnel reads it only while a network needs it.
+    pub(crate) fn has_password(&self) -> bool {
+        fs::metadata(&self.password_file).is_ok_and(|file| file.len() > 0)
+    }
+
+    pub(crate) fn sleeve_port(&self) -> Port {
+        self.sleeve_port.unwrap_or(SleeveEnd::PORT)
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -119,6 +132,7 @@ mod tests {
             configs: directory("/net.d"),
             plugins: directory("/bin"),
             settings: Settings::default(),
+            ..Installation::default()
         }
     }
 

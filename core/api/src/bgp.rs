@@ -23,6 +23,9 @@ pub struct BgpPeerRow {
     pub received: usize,
     /// How many of them are used.
     pub accepted: usize,
+    /// How many of them are discarded as loops or as malformed.
+    #[serde(default)]
+    pub discarded: usize,
     /// How many prefixes were announced to it.
     pub advertised: usize,
     /// Since when the session is established.

@@ -110,6 +110,65 @@ pub struct Explanation {
     /// Who enforces the decision; None if no policy is about either end.
     #[serde(default)]
     pub layer: Option<Layer>,
+    /// The node of the client, if it is a pod or a node.
+    #[serde(default)]
+    pub client_node: Option<NodeName>,
+    /// The same as `sealed`, under the name that tables use.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// What became of a real packet, if one was sent.
+    #[serde(default)]
+    pub probe: Option<ProbeResult>,
+    /// If the server is a Service, the number of its pods that the client may reach. The verdict is `deny` if any one is denied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_backends: Option<u64>,
+}
+
+/// The result of `tartan explain --probe`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeResult {
+    /// What the client saw.
+    pub outcome: ProbeOutcome,
+    /// True if that contradicts the verdict of the policies.
+    pub differs: bool,
+    /// The outcome in words, with what to look at if it differs.
+    pub message: String,
+}
+
+/// What a client sees when it sends a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProbeOutcome {
+    /// The server answered.
+    Answered,
+    /// The packet arrived, and nothing listens on the port.
+    PortClosed,
+    /// A router or firewall sent an ICMP error, or the client has no route.
+    Rejected,
+    /// Nothing came back, although something must.
+    TimedOut,
+    /// Nothing came back to a UDP datagram, which a server may ignore.
+    Inconclusive,
+}
+
+impl ProbeOutcome {
+    /// Returns whether the packet reached the server, if that is known.
+    pub const fn has_arrived(self) -> Option<bool> {
+        match self {
+            ProbeOutcome::Answered | ProbeOutcome::PortClosed => Some(true),
+            ProbeOutcome::Rejected | ProbeOutcome::TimedOut => Some(false),
+            ProbeOutcome::Inconclusive => None,
+        }
+    }
+}
+
+impl Explanation {
+    /// Returns true unless the connection is denied or known not to work. One small packet that arrives does not
+    /// disprove a known problem, such as the loss of large ones.
+    pub fn works(&self) -> bool {
+        let has_arrived = self.probe.as_ref().and_then(|probe| probe.outcome.has_arrived());
+        self.verdict == Verdict::Allow && self.problem.is_none() && has_arrived != Some(false)
+    }
 }
 
 /// Who enforces what policies decide.
@@ -162,6 +221,9 @@ pub struct Step {
     /// Whether it asks about calls, and so decides nothing where none is known or no proxy asks.
     #[serde(default)]
     pub asks_http: bool,
+    /// Why the rule does not match, as in `wants app=client; pod c has app=clinet`.
+    #[serde(default)]
+    pub mismatch: Option<String>,
 }
 
 impl From<&Source> for Place {

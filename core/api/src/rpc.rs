@@ -38,6 +38,8 @@ pub enum Request {
     Peers,
     /// Answered by a list of [`crate::verb::EndpointRow`].
     Endpoints,
+    /// Answered by a list of [`crate::verb::ClusterEndpointRow`].
+    AllEndpoints,
     /// Answered by a list of [`crate::verb::DeniedRow`].
     Denied,
     /// Probes every way to the peers, now. Answered by a list of [`crate::verb::CheckRow`].
@@ -47,6 +49,8 @@ pub enum Request {
     },
     /// What becomes of a connection, and why. Answered by [`crate::explain::Explanation`].
     Explain(Explain),
+    /// Like [`Request::Explain`], and sends a real packet from the client, which must be on this node.
+    ExplainWithProbe(Explain),
     /// Rules that do not do what they seem to. Answered by a list of [`crate::verb::LintRow`].
     Lint,
     /// Who may talk to whom. Answered by a list of [`crate::verb::GraphEdge`].
@@ -95,6 +99,11 @@ pub enum Request {
     Macs,
     /// What would be changed in the kernel, as if these objects were applied. Answered by [`crate::verb::Plan`].
     Plan {
+        /// Objects to assume.
+        objects: Vec<Object>,
+    },
+    /// The `outages` of [`Request::Plan`] alone, which take much less time. Answered by a list of [`crate::verb::ConditionRow`].
+    Outages {
         /// Objects to assume.
         objects: Vec<Object>,
     },

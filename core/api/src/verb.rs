@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{
-    Attachment, Cidr, Cipher, ContainerId, HostPort, IfName, InterfaceAddress, Mac, Mtu, Name, NetworkName,
-    NodeId, NodeName, Path, PodName,
+    Attachment, Cidr, Cipher, ContainerId, HealthState, HostPort, IfName, InterfaceAddress, Mac, Mtu, Name,
+    NetworkName, NodeId, NodeName, Path, PodName,
 };
 
 pub use crate::bgp::{BgpPeerRow, BgpRouteRow};
@@ -25,6 +25,9 @@ pub struct Status {
     pub version: String,
     /// Whether everything wanted is in the kernel and pods can be added.
     pub healthy: bool,
+    /// The node's health state. `healthy` is true for a degraded node. Older agents do not report it.
+    #[serde(default)]
+    pub state: HealthState,
     /// Why not.
     pub reasons: Vec<String>,
     /// What a person should know although this node is healthy, as of a peer that does not answer.
@@ -46,9 +49,12 @@ pub struct Status {
     /// What guards them.
     #[serde(default)]
     pub guards: Guards,
+    /// The same as tables name it: `bpf` or `nftables`.
+    #[serde(default)]
+    pub guarded_by: String,
     /// How many policies are in force.
     pub policies: usize,
-    /// How many pod interfaces of other nodes it knows: those in networks with policy, and those of Docker and podman.
+    /// How many pod interfaces of other nodes it knows.
     #[serde(default)]
     pub remote_endpoints: usize,
     /// Where it answers questions for containers' names; nowhere if it does not.
@@ -58,6 +64,9 @@ pub struct Status {
     pub networks: Vec<NetworkStatus>,
     /// The last thing that went wrong, also if it is right again.
     pub last_error: Option<String>,
+    /// When that happened.
+    #[serde(default)]
+    pub last_error_at: Option<String>,
     /// When the agent was started.
     pub since: String,
 }
@@ -82,6 +91,16 @@ pub enum Guards {
     /// Rules of nftables.
     #[default]
     Rules,
+}
+
+impl Guards {
+    /// Returns the name of the mechanism.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Guards::Programs => "bpf",
+            Guards::Rules => "nftables",
+        }
+    }
 }
 
 /// The store as `status` shows it.
@@ -151,6 +170,19 @@ pub struct NodeRow {
     /// The newest generation of object kinds that its agent understands.
     #[serde(default)]
     pub knows: u32,
+    /// False if `alive` is unknown, because the store is unreachable.
+    #[serde(default = "yes")]
+    pub alive_known: bool,
+    /// The health that its agent has published.
+    #[serde(default)]
+    pub state: HealthState,
+    /// Why it is unhealthy or degraded.
+    #[serde(default)]
+    pub conditions: Vec<ConditionRow>,
+}
+
+const fn yes() -> bool {
+    true
 }
 
 /// A row of `tartan peers`.
@@ -184,6 +216,21 @@ pub struct PeerRow {
     pub since: Option<String>,
     /// Why not a better path, or no path.
     pub blocked: Vec<RejectedPathRow>,
+    /// The same as `blocked`, under the name that tables use.
+    #[serde(default)]
+    pub rejected_paths: Vec<RejectedPathRow>,
+    /// The same as `sealed`, under the name that tables use.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// True if `health` is `works`, which tables call reachable.
+    #[serde(default)]
+    pub reachable: bool,
+    /// The fraction of recent probes without an answer, from 0 to 1; none while not measured.
+    #[serde(default)]
+    pub loss: Option<f64>,
+    /// The largest pod packet in bytes that passes; none while not measured.
+    #[serde(default)]
+    pub path_mtu: Option<u16>,
     /// Its blocks.
     pub blocks: Vec<Cidr>,
 }
@@ -237,7 +284,13 @@ pub struct CheckRow {
     pub small_ms: Option<f64>,
     /// Round trip of a packet of `mtu` bytes in milliseconds.
     pub full_ms: Option<f64>,
-    /// Whether both passed.
+    /// The fraction of small probes without an answer, from 0 to 1.
+    #[serde(default)]
+    pub loss: Option<f64>,
+    /// The largest packet in bytes that passed.
+    #[serde(default)]
+    pub path_mtu: Option<u16>,
+    /// Whether pods' packets of every size pass.
     pub ok: bool,
     /// What is wrong.
     pub reason: Option<String>,
@@ -284,6 +337,31 @@ pub struct EndpointRow {
     /// Ports of the node that lead to it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<HostPort>,
+    /// The node's name. Older agents do not report it.
+    #[serde(default)]
+    pub node: String,
+    /// The labels that policies select it by.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A row of `tartan endpoints --all`: a pod's interface on any node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterEndpointRow {
+    /// The pod.
+    pub pod: PodName,
+    /// The name of its node, or the ID if the node is not known.
+    pub node: String,
+    /// The network.
+    pub network: NetworkName,
+    /// Its addresses.
+    pub addresses: Vec<std::net::IpAddr>,
+    /// The labels that policies select it by.
+    pub labels: BTreeMap<String, String>,
+    /// The container.
+    pub container: ContainerId,
+    /// The interface inside.
+    pub interface: IfName,
 }
 
 /// A row of `tartan denied`: packets that the guards refused, by interface and reason, or that policies did, by connection.
@@ -382,6 +460,12 @@ pub struct Plan {
     /// How many groups of connections were not compared, as there are too many.
     #[serde(default)]
     pub left_out: u64,
+    /// The settings of networks that would change, as `network default: mtu 1450 -> 1300`.
+    #[serde(default)]
+    pub changes: Vec<String>,
+    /// Traffic that would be cut although policies allow it, or that cannot be shown to go on.
+    #[serde(default)]
+    pub outages: Vec<ConditionRow>,
 }
 
 /// `tartan node leave`: what a node had and has no more.

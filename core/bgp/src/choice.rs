@@ -5,12 +5,22 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::Asn;
-use crate::attribute::Origin;
+use crate::attribute::{Origin, code};
 use crate::path::{Path, PeerFacts};
 
 /// The step of the choice that decided against a path, with the path's own value and the better one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
+    /// The AS path contains this speaker's AS.
+    OwnAs(Asn),
+    /// This speaker is the route's originator, or its cluster has reflected the route before (RFC 4456, section 8).
+    Reflected,
+    /// The next hop is missing, or is an address of this speaker.
+    OwnNextHop,
+    /// The attribute with this type code is malformed or missing (RFC 7606).
+    Malformed(u8),
+    /// The session does not carry the route's address family.
+    Family,
     /// A rule of the peer's import filters.
     Filter,
     /// It leads to Services, which every node reaches by itself.
@@ -32,6 +42,14 @@ pub enum Rejection {
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Rejection::OwnAs(asn) => write!(f, "loop: the AS path contains this node's AS {asn}"),
+            Rejection::Reflected => f.write_str("loop: the route has this node's router ID or cluster ID"),
+            Rejection::OwnNextHop => f.write_str("the next hop is missing, or is this node"),
+            Rejection::Malformed(code::AS_PATH) => {
+                f.write_str("malformed AS path, or one with confederation segments, which are not supported")
+            }
+            Rejection::Malformed(code) => write!(f, "malformed or missing attribute of type {code}"),
+            Rejection::Family => f.write_str("the session does not carry this address family"),
             Rejection::Filter => f.write_str("rejected by an import filter"),
             Rejection::Service => f.write_str("in a range of Services, which this node reaches by itself"),
             Rejection::Leak => f.write_str("a route leak: the peer may only pass it on to customers"),

@@ -117,11 +117,15 @@ impl fmt::Display for Notification {
             (6, 7) => "another connection is used",
             (6, 8) => "out of resources",
             (6, 9) => "hard reset",
-            (6, 10) => "BFD says that the path is down",
+            (6, 10) => "BFD reports that the path is down",
             (7, _) => "bad ROUTE-REFRESH message",
             _ => "unknown error",
         };
-        write!(f, "{words} ({}/{})", self.code, self.subcode)?;
+        f.write_str(words)?;
+        // Where the words cover several subcodes, the numbers are needed to look the error up.
+        if words.starts_with("bad ") && self.code > 1 || self.code == 5 || words == "unknown error" {
+            write!(f, " (error code {}, subcode {})", self.code, self.subcode)?;
+        }
         // RFC 9003: an administrator's words.
         if let (6, 2 | 4, [length, text @ ..]) = (self.code, self.subcode, self.data.as_slice())
             && let Some(text) = text.get(..usize::from(*length)).filter(|text| !text.is_empty())

@@ -2,6 +2,7 @@
 
 mod announce;
 mod config;
+mod discarded;
 mod reachability;
 mod refresh;
 mod settings;
@@ -14,8 +15,11 @@ use std::time::Duration;
 use tartan_model::{Cidr, Family};
 
 use crate::attribute::{AnyCommunity, Attributes};
+use crate::choice::Rejection;
 use crate::notification::Cease;
 use crate::path::{Path, PeerFacts, PeerId};
+use crate::prefix::Nlri;
+use crate::report::PathReport;
 use crate::role::Role;
 use crate::session::{
     ConnectionId, Down, Negotiated, Session, SessionConfig, SessionInput, SessionOutput, State,
@@ -23,6 +27,7 @@ use crate::session::{
 use crate::table::{BestPaths, Table};
 use crate::update::Update;
 use crate::{Asn, Moment};
+use discarded::Discarded;
 use refresh::REFRESH_TIME;
 
 pub use config::{Export, NextHopMode, PeerConfig, SpeakerConfig};
@@ -75,6 +80,8 @@ pub struct PeerReport {
     pub state: State,
     /// How many prefixes it announces.
     pub received: usize,
+    /// How many other routes it announces that are loops or malformed.
+    pub discarded: usize,
     /// How many prefixes were announced to it.
     pub advertised: usize,
     /// Since when the session is established.
@@ -101,6 +108,7 @@ pub struct Speaker {
     random: u64,
     outputs: Vec<Output>,
     session_changes: Vec<SessionChange>,
+    discards: Vec<(IpAddr, Cidr, Rejection)>,
 }
 
 #[derive(Debug)]
@@ -119,6 +127,7 @@ struct Peer {
     lacks_end: bool,
     /// This side has ended the last session, because of new settings: the peer has gone on forwarding.
     is_renewed: bool,
+    discarded: Discarded,
 }
 
 impl Speaker {
@@ -137,6 +146,7 @@ impl Speaker {
             random,
             outputs: Vec::new(),
             session_changes: Vec::new(),
+            discards: Vec::new(),
         }
     }
 
@@ -198,6 +208,18 @@ impl Speaker {
         std::mem::take(&mut self.session_changes)
     }
 
+    /// Returns the peer, prefix and reason of routes that were discarded since the last call: of each session, only the first
+    /// route with each reason.
+    pub fn take_discards(&mut self) -> Vec<(IpAddr, Cidr, Rejection)> {
+        std::mem::take(&mut self.discards)
+    }
+
+    /// Returns the routes that were discarded as loops or as malformed, within a range or all of them.
+    pub fn discarded(&self, range: Option<Cidr>) -> impl Iterator<Item = PathReport> {
+        let established = self.peers.iter().filter(|(_, peer)| peer.up.is_some());
+        established.flat_map(move |(address, peer)| peer.discarded.report(*address, range))
+    }
+
     /// The peers, by address.
     pub fn peers(&self) -> impl Iterator<Item = PeerReport> {
         self.peers.iter().map(|(address, peer)| PeerReport {
@@ -205,6 +227,7 @@ impl Speaker {
             asn: peer.config.asn,
             state: peer.session.state(),
             received: self.table.count(peer.id),
+            discarded: if peer.up.is_some() { peer.discarded.count() } else { 0 },
             advertised: peer.advertised.len(),
             since: peer.up.as_ref().map(|(_, since)| *since),
             router_id: peer.up.as_ref().map(|(negotiated, _)| negotiated.router_id),
@@ -305,7 +328,7 @@ impl Speaker {
         let is_awaited = negotiated.says_end && !(has_restarted && peer.lacks_end);
         let families = negotiated.families.clone();
         peer.awaited = families.iter().copied().filter(|_| is_awaited).collect();
-        peer.up = Some((negotiated, now));
+        (peer.up, peer.discarded) = (Some((negotiated, now)), Discarded::default());
         families.into_iter().for_each(|family| self.announce_all(peer, family));
         if !peer.lacks_end {
             self.announce_end(peer);
@@ -335,20 +358,30 @@ impl Speaker {
 
     fn learn(&mut self, peer: &mut Peer, update: Update, now: Moment) {
         let Some((negotiated, _)) = &peer.up else { return };
+        let (role, families) = (negotiated.role, negotiated.families.clone());
         for route in update.withdrawn {
             self.table.withdraw(peer.id, route);
+            peer.discarded.remove(route);
+        }
+        if let Some(code) = update.malformed {
+            let unknown = Arc::new(Attributes::own(Ipv4Addr::UNSPECIFIED.into()));
+            for route in update.spoiled {
+                self.discard(peer, route, unknown.clone(), Rejection::Malformed(code));
+            }
         }
         for (mut attributes, routes) in update.announced {
-            if negotiated.role.is_some_and(Role::limits_received) {
+            if role.is_some_and(Role::limits_received) {
                 Arc::make_mut(&mut attributes).only_to_customer.get_or_insert(peer.config.asn);
             }
-            let is_usable = self.is_usable(&attributes);
+            let unusable = self.why_unusable(&attributes);
             for route in routes {
                 // Routes of a family that was not agreed on are ignored (RFC 4760, section 8).
-                if is_usable && negotiated.families.contains(&route.prefix.family()) {
-                    self.table.announce(peer.id, route, attributes.clone());
-                } else {
-                    self.table.withdraw(peer.id, route);
+                match unusable.or((!families.contains(&route.prefix.family())).then_some(Rejection::Family)) {
+                    Some(reason) => self.discard(peer, route, attributes.clone(), reason),
+                    None => {
+                        peer.discarded.remove(route);
+                        self.table.announce(peer.id, route, attributes.clone());
+                    }
                 }
             }
         }
@@ -374,13 +407,26 @@ impl Speaker {
         }
     }
 
-    /// A route that came by here before leads in a circle.
-    fn is_usable(&self, attributes: &Attributes) -> bool {
-        let has_passed = attributes.asns().any(|asn| asn == self.config.asn)
-            || attributes.originator == Some(self.config.router_id)
-            || attributes.clusters.contains(&self.config.cluster_id);
+    /// Returns why a route cannot be used by any policy, as when it has been here before.
+    fn why_unusable(&self, attributes: &Attributes) -> Option<Rejection> {
+        let SpeakerConfig { asn, router_id, cluster_id, addresses, .. } = &self.config;
         let next_hop = next_hop_of(attributes);
-        !has_passed && !next_hop.is_unspecified() && !self.config.addresses.contains(&next_hop)
+        if attributes.asns().any(|passed| passed == *asn) {
+            Some(Rejection::OwnAs(*asn))
+        } else if attributes.originator == Some(*router_id) || attributes.clusters.contains(cluster_id) {
+            Some(Rejection::Reflected)
+        } else {
+            (next_hop.is_unspecified() || addresses.contains(&next_hop)).then_some(Rejection::OwnNextHop)
+        }
+    }
+
+    fn discard(&mut self, peer: &mut Peer, route: Nlri, attributes: Arc<Attributes>, reason: Rejection) {
+        self.table.withdraw(peer.id, route);
+        // Many routers send a speaker's own routes back to it.
+        if !self.own.contains_key(&route.prefix) && peer.discarded.insert(route, attributes, reason) {
+            self.discards
+                .extend(self.table.facts(peer.id).map(|facts| (facts.address, route.prefix, reason)));
+        }
     }
 
     /// Reports and announces what changed in the table.

@@ -49,6 +49,8 @@ pub struct Update {
     pub end_of_rib: Option<Family>,
     /// Routes were taken for withdrawn because an attribute is malformed: its code.
     pub malformed: Option<u8>,
+    /// The routes that are among `withdrawn` because of that.
+    pub spoiled: Vec<Nlri>,
 }
 
 /// What is done about a wrong attribute, the strongest last.
@@ -136,9 +138,10 @@ impl Update {
             if !has_routes {
                 return Err(reset(1));
             }
-            withdrawn.extend(routes);
-            withdrawn.extend(reached.into_iter().flat_map(|reached| reached.routes));
-            return Ok(Update { withdrawn, end_of_rib, malformed, ..Update::default() });
+            let reached = reached.into_iter().flat_map(|reached| reached.routes);
+            let spoiled: Vec<Nlri> = routes.into_iter().chain(reached).collect();
+            withdrawn.extend(&spoiled);
+            return Ok(Update { withdrawn, end_of_rib, malformed, spoiled, ..Update::default() });
         }
         let mut announced = Vec::new();
         if has_routes {
@@ -152,7 +155,7 @@ impl Update {
                 announced.push((Arc::new(attributes), routes));
             }
         }
-        Ok(Update { withdrawn, announced, end_of_rib, malformed })
+        Ok(Update { withdrawn, announced, end_of_rib, ..Update::default() })
     }
 }
 

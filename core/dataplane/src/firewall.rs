@@ -83,6 +83,13 @@ pub struct Obstacle {
     between_pods: bool,
 }
 
+impl Obstacle {
+    /// Returns the pool if the chain drops traffic between its pods, and not only their egress.
+    pub fn isolated_pool(&self) -> Option<Cidr> {
+        self.between_pods.then_some(self.range)
+    }
+}
+
 /// The chains that drop what pods of these ranges send each other, or to somebody outside.
 pub fn obstacles(chains: &[ForeignChain], ranges: &[Cidr]) -> Vec<Obstacle> {
     let entries = || chains.iter().filter(|chain| chain.entry.is_some());

@@ -295,6 +295,7 @@ mod tests {
             sleeve: None,
             unreachable: None,
             knows: 0,
+            health: None,
         }
     }
 

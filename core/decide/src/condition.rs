@@ -65,7 +65,14 @@ pub enum Condition {
         network: NetworkName,
         /// One of the affected addresses.
         address: IpAddr,
+        /// Its block, if other nodes are known to have no route to it.
+        cut_off: Option<Cidr>,
     },
+    /// The network's MTU is more than this node's uplink can carry.
+    #[error(
+        "network {network}: pods get an MTU of {mtu}, because this node's uplink cannot carry spec.mtu {wanted}"
+    )]
+    MtuLowered { network: NetworkName, wanted: Mtu, mtu: Mtu },
     /// A peer cannot be reached. There is one such condition for each rejected path.
     #[error("no path to {node}: {path}: {reason}")]
     NoPath { node: NodeName, path: Path, reason: Reason },
@@ -214,6 +221,7 @@ impl Condition {
             Condition::MixedAttachments { .. } => "MixedAttachments",
             Condition::OldAttachment { .. } => "AttachmentChanged",
             Condition::OutsidePools { .. } => "PodsOutsidePools",
+            Condition::MtuLowered { .. } => "MtuLowered",
             Condition::NoPath { reason, .. } => reason.code(),
             Condition::BlockTakenOver { .. } => "BlockTakenOver",
             Condition::AddressInUseTwice { .. } => "AddressInUseTwice",
@@ -266,6 +274,7 @@ impl Condition {
                 | Condition::MixedAttachments { .. }
                 | Condition::OldAttachment { .. }
                 | Condition::OutsidePools { .. }
+                | Condition::MtuLowered { .. }
                 | Condition::SmallUnderlay { .. }
                 | Condition::ReservedElsewhere { .. }
                 | Condition::BlockTakenOver { .. }

@@ -9,7 +9,7 @@ use tartan_model::{
     NetworkName, Node, NodeId, Path, Port,
 };
 use tartan_objects::endpoint::{PublishedEndpoint, selectable};
-use tartan_objects::network::Network;
+use tartan_objects::network::{MtuChoice, Network};
 use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 
 use crate::bgp::gaps;
@@ -139,6 +139,11 @@ fn decide_network(world: &World, name: &NetworkName) -> Decision {
     decision.conditions.extend(blocks::reserved_elsewhere(world, network));
     decision.conditions.extend(outdated_pods(world, network));
     let fitting = paths::fitting_mtu(world, &own, network, None);
+    if let MtuChoice::Bytes(wanted) = network.mtu
+        && let Some(mtu) = paths::pod_mtu(world, network).filter(|mtu| *mtu < wanted)
+    {
+        decision.conditions.push(Condition::MtuLowered { network: name.clone(), wanted, mtu });
+    }
     if world.ipam.carries(network, Family::Ipv6) && fitting < Mtu::IPV6_MIN {
         decision.conditions.push(Condition::SmallUnderlay { network: name.clone(), mtu: own.mtu });
     }
@@ -158,9 +163,19 @@ fn outdated_pods(world: &World, network: &Network) -> impl Iterator<Item = Condi
         (false, true) => Some(Condition::OldAttachment { network: name() }),
         (false, false) => Some(Condition::MixedAttachments { network: name() }),
     };
-    let mut addresses = old.iter().chain(&new).flat_map(|endpoint| &endpoint.addresses);
-    let outside = addresses.find(|address| pool_containing(network, **address).is_none());
-    let outside = outside.map(|address| Condition::OutsidePools { network: name(), address: *address });
+    let all = old.iter().chain(&new).flat_map(|endpoint| endpoint.addresses.iter().zip(&endpoint.blocks));
+    let outside = all.filter(|(address, _)| pool_containing(network, **address).is_none());
+    // Other nodes keep their route to a block while it has an owner. A segment only reaches its pools.
+    let is_cut_off = |block: &Cidr| {
+        let is_routed = !network.is_segment() && world.ipam.owner(&network.name, block).is_some();
+        world.local.in_sync() && !is_routed
+    };
+    let outside =
+        outside.max_by_key(|(_, block)| is_cut_off(block)).map(|(address, block)| Condition::OutsidePools {
+            network: name(),
+            address: *address,
+            cut_off: is_cut_off(block).then_some(*block),
+        });
     attachment.into_iter().chain(outside)
 }
 
@@ -355,19 +370,14 @@ pub(crate) fn pod_network(
     PodNetwork { range, gateway }
 }
 
-/// Returns the entry to publish for a local interface. A CNI pod is published only if its network enforces policies or
-/// is a segment. A Docker or podman container is published so that its name can be resolved, except while it is blocked
+/// Returns the entry to publish for a local interface. A Docker or podman container is not published while it is blocked
 /// waiting for its labels.
 fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
     let attached = world.workloads.endpoint(key).filter(|attached| attached.phase != Phase::Leaving)?;
     let endpoint = &attached.endpoint;
     let network = world.networks.get(&endpoint.network)?;
     let is_segment = network.is_segment();
-    let is_shown = match endpoint.container {
-        Some(_) => !containers::awaits_labels(world, endpoint),
-        None => network.policy || is_segment,
-    };
-    if !is_shown {
+    if containers::awaits_labels(world, endpoint) {
         return None;
     }
     let labels = match world.workloads.reports_own_pods() {

@@ -81,7 +81,18 @@ impl LocalNode {
         let (id, name, sleeve) = (self.id, self.name.clone(), self.sleeve);
         let unreachable = sleeve.map(|_| self.unreachable.clone());
         let knows = KNOWN_KINDS;
-        Some(Node { id, name, addresses, public_addresses, mtu, labels, sleeve, unreachable, knows })
+        Some(Node {
+            id,
+            name,
+            addresses,
+            public_addresses,
+            mtu,
+            labels,
+            sleeve,
+            unreachable,
+            knows,
+            health: None,
+        })
     }
 
     /// Returns true once the initial sync with the cluster's store is complete.

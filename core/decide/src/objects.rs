@@ -92,6 +92,7 @@ mod tests {
             sleeve: None,
             unreachable: None,
             knows: 0,
+            health: None,
         };
         let mut objects = Objects::default();
         let text = "{apiVersion: projectcalico.org/v3, kind: Node, metadata: {name: n1, labels: {rack: r1}}}";

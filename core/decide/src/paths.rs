@@ -9,16 +9,16 @@ use std::net::IpAddr;
 
 use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, NetworkName, Node, NodeId, Path};
 use tartan_objects::network::{MtuChoice, Network};
-use tartan_paths::{Carrier, PathSelection, Payload, Reason, SelectedPath, path_mtu};
+use tartan_paths::{Carrier, PathSelection, Payload, Reason, RejectedPath, SelectedPath, path_mtu};
 
-use crate::{PeerRoutes, RetriedPath, World, segment};
+use crate::{Choice, PeerRoutes, RetriedPath, Scope, World, segment};
 
 /// A class of packets that all take the same path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Traffic<'a> {
-    family: Family,
+    pub(crate) family: Family,
     /// The allowed paths, in order of preference.
-    paths: &'a [Path],
+    pub(crate) paths: &'a [Path],
 }
 
 /// The state of encryption with one peer, as the tunnel reports it.
@@ -190,7 +190,7 @@ fn why_unencrypted(world: &World, peer: &Node, path: Path, paths: &[Path]) -> Op
     let ends = [(world.local.name(), world.local.sleeve()), (&peer.name, peer.sleeve)];
     let no_password = ends.into_iter().find(|(_, end)| end.is_none_or(|end| end.key.is_none()));
     let no_password =
-        no_password.map(|(node, _)| format!("{node} has no password; write one there: tartan mesh password"));
+        no_password.map(|(node, _)| format!("{node} has no password; `tartan status` there names the file"));
     if encryption == Encryption::Off || encryption == Encryption::Preferred && no_password.is_some() {
         let cause = no_password.filter(|_| path.is_by_agents() && is_only_for_encryption)?;
         return Some(Reason::NoKeys { peer: peer.name.clone(), cause });
@@ -252,13 +252,26 @@ pub fn ipsec_failure(world: &World, peer: &Node) -> Option<Reason> {
 /// Returns the packet loss that probes or the sleeve have detected on a path, as a reason to reject the path.
 fn path_fault(world: &World, network: &Network, peer: &Node, path: Path) -> Option<Reason> {
     let fault = world.peers.path_state(peer, path).fault?;
-    let carrier = match path {
+    Some(Reason::Fault { peer: peer.name.clone(), fault, carrier: carrier(world, network, peer, path)? })
+}
+
+/// Returns what a firewall between the nodes must let pass for a path, or `None` if the peer has no such path.
+pub fn carrier(world: &World, network: &Network, peer: &Node, path: Path) -> Option<Carrier> {
+    Some(match path {
         Path::Direct => Carrier::Pods,
         Path::Vxlan if cipher_of(world, &peer.id, path).is_some() => Carrier::Esp,
         Path::Vxlan => Carrier::Udp(network.vxlan.port.get()),
         Path::Sleeve | Path::Relay => Carrier::Udp(peer.sleeve?.port.get()),
-    };
-    Some(Reason::Fault { peer: peer.name.clone(), fault, carrier })
+    })
+}
+
+/// Returns the path to a peer that is in use because better ones lose packets, and their faults.
+pub fn fallback(world: &World, peer: &NodeId) -> Option<(Path, Vec<RejectedPath>)> {
+    let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(*peer)).choice else { return None };
+    choice.routes.into_iter().find_map(|mut routes| {
+        routes.rejected.retain(|rejected| matches!(rejected.reason, Reason::Fault { .. }));
+        (!routes.rejected.is_empty()).then_some((routes.selected.path, routes.rejected))
+    })
 }
 
 /// Returns the cipher that encrypts packets to a peer on a path, or `None` if they are not encrypted.

@@ -5,6 +5,7 @@ pub(crate) mod denials;
 pub(crate) mod explain;
 pub(crate) mod forecast;
 pub(crate) mod forwarding;
+pub(crate) mod outages;
 pub(crate) mod proxy;
 pub(crate) mod report;
 pub(crate) mod resolve;
@@ -26,11 +27,11 @@ pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};
 pub use crate::paths::sleeve::sleeve_setup;
-pub use crate::paths::{ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear};
+pub use crate::paths::{carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear};
 pub use crate::segment::{datapath, stations};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
-pub use explain::explain;
+pub use explain::{explain, is_node_address, node_at};
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
     unmatched_selectors,
@@ -38,7 +39,7 @@ pub use forecast::{
 pub use proxy::{answer_proxy, has_request_rules, pods_needing_proxy, proxied_pods};
 pub use report::{
     add_result, desired_state, has_object, is_abandoned, least_preferred, pods_without_interface,
-    report_endpoints, report_ipam, report_networks, report_nodes, report_peers, report_route, report_routes,
-    report_uplink,
+    report_all_endpoints, report_endpoints, report_ipam, report_networks, report_nodes, report_peers,
+    report_route, report_routes, report_uplink,
 };
 pub use survey::{has_staged_policies, with_staged};

@@ -11,7 +11,7 @@ use zeroize::{Zeroize, Zeroizing};
 /// The longest password in bytes.
 const LONGEST: usize = 1024;
 /// The third line of a file whose second line is the password that was replaced.
-const REPLACED: &str = "# The second line is the previous password: `tartan mesh rotate` removes it.";
+const REPLACED: &str = "# The second line is the previous password: `tartan encryption rotate` removes it.";
 /// The characters of a generated password, each of 5 random bits, and how many stand together.
 const GENERATED: usize = 28;
 const GROUP: usize = 7;

@@ -37,7 +37,7 @@ impl TryFrom<Written> for Encryption {
             "off" => Ok(Encryption::Off),
             "preferred" => Ok(Encryption::Preferred),
             "required" => Ok(Encryption::Required),
-            _ => Err(NotServed::new("encryption", word, "off, preferred and required")),
+            _ => Err(NotServed::new("encryption", word, "off, preferred or required")),
         }
     }
 }

@@ -6,6 +6,7 @@ mod address;
 mod bandwidth;
 mod container;
 mod encryption;
+mod health;
 mod host_port;
 mod name;
 mod names;
@@ -21,6 +22,7 @@ pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, 
 pub use bandwidth::{Bandwidth, RateLimit};
 pub use container::{Container, MAX_NAMES, Runtime};
 pub use encryption::Encryption;
+pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
 pub use name::{
     ContainerId, IfName, ListName, Name, NameError, NetworkName, NodeId, NodeName, ObjectName, PodName,

@@ -9,12 +9,12 @@ use thiserror::Error;
 
 use crate::name::shorten;
 use crate::{
-    Bandwidth, Cidr, Container, ContainerId, Family, HostPort, IfName, InterfaceAddress, ListName, Mac, Mtu,
-    NetworkName, NodeId, NodeName, PodName, SleeveEnd,
+    Bandwidth, Cidr, Container, ContainerId, Family, HealthSummary, HostPort, IfName, InterfaceAddress,
+    ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, SleeveEnd,
 };
 
-/// The generation of object kinds and policy features that this release supports, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 3;
+/// The generation of object kinds and features that this release supports, which its nodes publish.
+pub const KNOWN_KINDS: u32 = 4;
 
 /// A node as the others see it: this is what it publishes in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +46,9 @@ pub struct Node {
     /// generation 0.
     #[serde(default)]
     pub knows: u32,
+    /// Its health. Older releases publish none.
+    #[serde(default, deserialize_with = "HealthSummary::read", skip_serializing_if = "Option::is_none")]
+    pub health: Option<Box<HealthSummary>>,
 }
 
 impl Node {
@@ -109,7 +112,7 @@ impl TryFrom<String> for Path {
             "vxlan" => Ok(Path::Vxlan),
             "sleeve" => Ok(Path::Sleeve),
             "relay" => Ok(Path::Relay),
-            _ => Err(NotServed::new("path", &word, "direct, vxlan, sleeve and relay")),
+            _ => Err(NotServed::new("path", &word, "direct, vxlan, sleeve or relay")),
         }
     }
 }
@@ -138,11 +141,21 @@ pub enum PathFault {
     /// All that the peer sends, as it says.
     #[error("gets no answer through it")]
     NoAnswerForPeer,
+    /// This percentage of the round trips fails.
+    #[error("loses {0}% of the probes through it")]
+    Loss(u8),
+}
+
+impl PathFault {
+    /// Returns true if the path still carries most packets of every size.
+    pub const fn is_partial(self) -> bool {
+        matches!(self, PathFault::Loss(_))
+    }
 }
 
 /// A word of the configuration that this release has no answer to.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{what} {word} is not served by this release; it serves {served}")]
+#[error("{what} {word} is not supported; use {served}")]
 pub struct NotServed {
     what: &'static str,
     word: String,

@@ -50,7 +50,7 @@ pub struct KubeMeta {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// What programs have noted about it.
-    #[serde(deserialize_with = "nullable", skip_serializing)]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
     /// The objects that it goes with.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]

@@ -161,7 +161,7 @@ impl TryFrom<String> for Fabric {
         match word.as_str() {
             "overlay" => Ok(Fabric::Overlay),
             "bgp" => Ok(Fabric::Bgp),
-            _ => Err(NotServed::new("fabric", &word, "overlay and bgp")),
+            _ => Err(NotServed::new("fabric", &word, "overlay or bgp")),
         }
     }
 }

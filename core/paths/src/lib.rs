@@ -94,12 +94,14 @@ pub fn choose(
         };
         rejected.push(RejectedPath { path, reason });
     }
-    let mut faulty = faulty.into_iter();
-    let selected = faulty.next().map(|(before, path)| {
+    // A path that loses some packets is better than one that loses all.
+    let is_partial = |(before, _): &(usize, SelectedPath)| matches!(rejected.get(*before), Some(RejectedPath { reason: Reason::Fault { fault, .. }, .. }) if fault.is_partial());
+    let best = faulty.iter().position(is_partial).or((!faulty.is_empty()).then_some(0));
+    let selected = best.map(|best| faulty.remove(best)).map(|(before, path)| {
         rejected.truncate(before);
         path
     });
-    PathSelection { selected, retried: faulty.map(|(_, path)| path).collect(), rejected }
+    PathSelection { selected, retried: faulty.into_iter().map(|(_, path)| path).collect(), rejected }
 }
 
 /// The VXLAN device of a network on an underlay of this family: `tartan.<vni>` or `tart6.<vni>`.

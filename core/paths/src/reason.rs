@@ -169,6 +169,7 @@ impl Reason {
             Reason::NoSleeve { .. } => "NoSleeve",
             Reason::NoRelay { .. } => "NoRelay",
             Reason::Fault { fault: PathFault::LargePacketsLost, .. } => "PathLosesLargePackets",
+            Reason::Fault { fault: PathFault::Loss(_), .. } => "PathLosesPackets",
             Reason::Fault { .. } => "PathNotAnswering",
             Reason::NotEncrypted { .. } => "PathNotEncrypted",
             Reason::NoKeys { .. } => "NoKeys",
@@ -180,7 +181,10 @@ impl Reason {
 fn remedy(fault: &PathFault, carrier: &Carrier) -> String {
     match fault {
         PathFault::LargePacketsLost => "raise the MTU of the links".into(),
-        PathFault::NoAnswer | PathFault::NoAnswerForPeer => format!("let {carrier} pass"),
+        PathFault::Loss(_) => "check the links".into(),
+        PathFault::NoAnswer | PathFault::NoAnswerForPeer => {
+            format!("check the links, and let {carrier} pass")
+        }
     }
 }
 
@@ -188,7 +192,7 @@ impl fmt::Display for Carrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Carrier::Pods => f.pad("packets with pods' addresses"),
-            Carrier::Udp(port) => write!(f, "UDP to port {port}"),
+            Carrier::Udp(port) => write!(f, "UDP port {port}"),
             Carrier::Esp => f.pad("IP protocol 50 (ESP)"),
         }
     }

@@ -34,6 +34,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
         sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: None }),
         unreachable: None,
         knows: 0,
+        health: None,
     }
 }
 

@@ -8,6 +8,7 @@ use crate::request::{Certificate, ProxyRequest, matches_request};
 use crate::rule_matcher::RuleMatcher;
 
 pub use crate::flow::{DEFAULT_CLIENT_PORT, Flow};
+pub use crate::mismatch::Mismatch;
 
 /// The verdict for a connection, with the rules that led to it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -33,7 +33,7 @@ pub(crate) const BACKENDS: &str = "~backends";
 pub(crate) const POOLS: &str = "pools";
 /// Prefix that escapes an endpoint's own label if its name collides with one of the reserved names above. Valid label
 /// names never contain this character.
-const OWN_LABEL_PREFIX: char = '=';
+pub(crate) const OWN_LABEL_PREFIX: char = '=';
 /// Label with the namespace's name, which Kubernetes adds to every namespace ("Automatic labelling").
 const NAME: &str = "kubernetes.io/metadata.name";
 /// Label with the object's name, which Calico adds to every namespace and service account.

@@ -20,9 +20,9 @@ pub(crate) struct RuleMatcher<'a, K> {
     pub(crate) endpoint: &'a Endpoint,
     /// A sidecar or waypoint proxy checks the endpoint's incoming requests.
     pub(crate) is_proxied: bool,
-    flow: Flow,
-    own: Occupant<'a>,
-    other: Occupant<'a>,
+    pub(crate) flow: Flow,
+    pub(crate) own: Occupant<'a>,
+    pub(crate) other: Occupant<'a>,
 }
 
 impl<K: Key> Engine<K> {

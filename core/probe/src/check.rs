@@ -1,109 +1,192 @@
-//! Asking every one of some ways at once, because somebody wants to know now.
+//! A one-time measurement of many paths, for `tartan check connectivity`.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::{Flight, Flights, Moment, PATIENCE, PathSet, Probe, ProbeTarget, Reply, Size, probe};
+use crate::search::MtuSearch;
+use crate::{Flight, Flights, Moment, PATIENCE, Probe, ProbeKind, ProbeTarget, Reply};
 
-/// Probes for each way and size.
-const TRIES: u8 = 3;
-/// How many probes go out in one tick: a few hundred ways in a second do no harm.
-const AT_ONCE: usize = 64;
-/// How often a tick is due while there is something left to send.
-const TICK: Duration = Duration::from_millis(50);
+/// The number of probes that must be lost before a size counts as not passing.
+const TRIES: u32 = 3;
+/// The same on a path that loses some small probes.
+const TRIES_IF_LOSSY: u32 = 10;
+/// Maximum number of small probes from which a path's loss is computed.
+const MAX_SAMPLES: usize = 20;
+/// With many paths, they share this number of samples.
+const SAMPLE_BUDGET: usize = 1000;
+/// Maximum number of paths that are probed in one tick.
+const AT_ONCE: usize = 16;
+/// The interval between ticks while there is something to send.
+const TICK: Duration = Duration::from_millis(10);
 
-/// What was found of one way.
+/// The measurements of one path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckResult<T> {
-    /// Whose way it is.
+    /// The peer.
     pub whose: T,
-    /// The way.
+    /// The path.
     pub target: ProbeTarget,
-    /// The round trip of a small packet.
+    /// The shortest round trip of a small packet.
     pub small: Option<Duration>,
-    /// That of a packet as large as should pass.
+    /// The round trip of the largest packet that should pass.
     pub full: Option<Duration>,
-    /// Whether it was asked at all.
-    pub asked: bool,
+    /// The number of small probes that were sent. It is 0 if the check ended before this path's turn.
+    pub sent: u32,
+    /// The number of small probes that were lost.
+    pub lost: u32,
+    /// The size of the largest packet that passed.
+    pub path_mtu: Option<u16>,
+    /// If the path is silent, whether the peer answers at its underlay address. `None` if that was not tested.
+    pub host_answers: Option<bool>,
 }
 
-/// Ways that are asked.
+/// A measurement in progress.
 #[derive(Debug)]
 pub struct ConnectivityCheck<T> {
-    rows: Vec<CheckResult<T>>,
-    flights: Flights<(usize, u8)>,
-    /// Rows and sizes to ask, and how often they were asked already.
-    left: Vec<(usize, Size, u8)>,
+    paths: Vec<Measurement<T>>,
+    /// Each with the position of its path.
+    flights: Flights<usize>,
+    /// The positions of the paths that may have something to send.
+    ready: VecDeque<usize>,
+    samples: u32,
+}
+
+#[derive(Debug)]
+struct Measurement<T> {
+    result: CheckResult<T>,
+    /// The number of probes that have neither been answered nor timed out.
+    pending: usize,
+    is_retried: bool,
+    search: Option<MtuSearch>,
 }
 
 impl<T> ConnectivityCheck<T> {
-    /// A survey of these ways.
-    pub fn new(lanes: impl IntoIterator<Item = (T, ProbeTarget)>) -> ConnectivityCheck<T> {
-        let row = |(whose, lane)| CheckResult { whose, target: lane, small: None, full: None, asked: false };
-        let rows: Vec<_> = lanes.into_iter().map(row).collect();
-        let both = |place| [(place, Size::Small, 0), (place, Size::Full, 0)];
-        // Taken from the end, so that the first row is asked first.
-        let left = (0..rows.len()).rev().flat_map(both).collect();
-        ConnectivityCheck { rows, flights: Flights::default(), left }
+    /// Starts to measure these paths.
+    pub fn new(targets: impl IntoIterator<Item = (T, ProbeTarget)>) -> ConnectivityCheck<T> {
+        let paths: Vec<_> =
+            targets.into_iter().map(|(whose, target)| Measurement::new(whose, target)).collect();
+        let samples = u32::try_from((SAMPLE_BUDGET / paths.len().max(1)).clamp(1, MAX_SAMPLES)).unwrap_or(1);
+        ConnectivityCheck { ready: (0..paths.len()).collect(), paths, flights: Flights::default(), samples }
     }
 
-    /// Whether every way has answered or been given up.
+    /// Returns true once every path is measured.
     pub fn is_done(&self) -> bool {
-        self.left.is_empty() && self.flights.by_nonce.is_empty()
+        self.ready.is_empty() && self.flights.by_nonce.is_empty()
     }
 
-    /// When the next tick is due.
+    /// Returns the time of the next tick.
     pub fn due(&self, now: Moment) -> Moment {
-        if !self.left.is_empty() {
+        if !self.ready.is_empty() {
             return now + TICK;
         }
         self.flights.by_nonce.values().map(|flight| flight.sent + PATIENCE).min().unwrap_or(now)
     }
 
-    /// The probes to send now.
+    /// Returns the probes to send now. `chance` generates nonces.
     pub fn tick(&mut self, now: Moment, chance: &mut dyn FnMut() -> u64) -> Vec<Probe> {
-        self.give_up(now);
+        let late = self.flights.by_nonce.extract_if(.., |_, flight| flight.sent + PATIENCE <= now);
+        for (_, flight) in late.collect::<Vec<_>>() {
+            self.record(&flight, None);
+        }
         let mut probes = Vec::new();
-        while probes.len() < AT_ONCE
-            && let Some((place, size, tries)) = self.left.pop()
-        {
-            let Some(row) = self.rows.get_mut(place) else { continue };
-            row.asked = true;
-            let (whose, remote) = ((place, tries + 1), row.target.remote);
-            let flight = Flight { whose, size, remote, sent: now, lost: false };
-            let numbers = self.flights.send(flight, chance());
-            probes.push(probe(&row.target, size, numbers, PathSet::default()));
+        for _ in 0..self.ready.len().min(AT_ONCE) {
+            let Some(place) = self.ready.pop_front() else { break };
+            let Some(path) = self.paths.get_mut(place) else { continue };
+            for kind in path.next_probes(self.samples) {
+                path.pending += 1;
+                probes.push(self.flights.send(place, &path.result.target, kind, now, chance()));
+            }
+            if path.result.sent < self.samples {
+                self.ready.push_back(place);
+            }
         }
         probes
     }
 
-    fn give_up(&mut self, now: Moment) {
-        let late = |flight: &Flight<_>| flight.sent + PATIENCE <= now;
-        let flights = &mut self.flights.by_nonce;
-        let lost: Vec<u64> =
-            flights.iter().filter(|(_, flight)| late(flight)).map(|(nonce, _)| *nonce).collect();
-        for flight in lost.into_iter().filter_map(|nonce| flights.remove(&nonce)) {
-            let (place, tries) = flight.whose;
-            if tries < TRIES {
-                self.left.push((place, flight.size, tries));
-            }
+    /// Records the exact time at which a probe was handed to the kernel.
+    pub fn sent(&mut self, probe: &Probe, at: Moment) {
+        self.flights.set_sent(probe.nonce, at);
+    }
+
+    /// Records a reply that the kernel received at `at`. A reply to an unknown probe is ignored.
+    pub fn answered(&mut self, reply: Reply, at: Moment) {
+        if let Some(flight) = self.flights.answered(&reply) {
+            self.record(&flight, Some(at.saturating_sub(flight.sent)));
         }
     }
 
-    /// An answer came; one that is to nothing that was asked is passed over.
-    pub fn answered(&mut self, reply: Reply, now: Moment) {
-        let Some(Flight { whose: (place, _), size, sent, .. }) = self.flights.answered(&reply) else {
-            return;
-        };
-        let Some(row) = self.rows.get_mut(place) else { return };
-        let rtt = now.saturating_sub(sent);
-        match size {
-            Size::Small => row.small = Some(rtt),
-            Size::Full => row.full = Some(rtt),
+    fn record(&mut self, flight: &Flight<usize>, rtt: Option<Duration>) {
+        let Some(path) = self.paths.get_mut(flight.whose) else { return };
+        path.record(flight.kind, rtt);
+        let is_complete = path.result.small.is_some() && path.result.path_mtu.is_some();
+        if path.pending == 0 && path.result.sent >= self.samples && !is_complete {
+            self.ready.push_back(flight.whose);
         }
     }
 
-    /// What was found.
+    /// Returns the measurements.
     pub fn into_rows(self) -> Vec<CheckResult<T>> {
-        self.rows
+        self.paths.into_iter().map(|path| path.result).collect()
+    }
+}
+
+impl<T> CheckResult<T> {
+    /// Returns true if some probes were answered and several were lost. A single lost probe proves nothing.
+    pub fn is_lossy(&self) -> bool {
+        self.small.is_some() && self.lost > 1
+    }
+}
+
+impl<T> Measurement<T> {
+    fn new(whose: T, target: ProbeTarget) -> Measurement<T> {
+        let (small, full, path_mtu, host_answers) = (None, None, None, None);
+        let result = CheckResult { whose, target, small, full, sent: 0, lost: 0, path_mtu, host_answers };
+        Measurement { result, pending: 0, is_retried: false, search: None }
+    }
+
+    /// Returns the probes of the next step: the samples, then retries of what got no answer, then the search for the MTU.
+    fn next_probes(&mut self, samples: u32) -> Vec<ProbeKind> {
+        let result = &mut self.result;
+        let mut probes = Vec::new();
+        let mut add = |kind, count: u32| probes.extend((0..count).map(|_| kind));
+        if result.sent < samples {
+            add(ProbeKind::Full, u32::from(result.sent == 0));
+            add(ProbeKind::Small(0), 1);
+            result.sent += 1;
+        } else if !std::mem::replace(&mut self.is_retried, true) {
+            if result.full.is_none() {
+                add(ProbeKind::Full, if result.is_lossy() { TRIES_IF_LOSSY } else { TRIES } - 1);
+            }
+            if result.small.is_none() {
+                add(ProbeKind::Small(0), TRIES - 1);
+                result.sent += TRIES - 1;
+                add(ProbeKind::Underlay, result.target.underlay.map_or(0, |_| TRIES));
+            }
+        } else if result.small.is_some() && result.full.is_none() {
+            let search = self.search.get_or_insert_with(|| MtuSearch::new(result.target.full_length()));
+            probes.extend(search.next_round().into_iter().map(ProbeKind::Sized));
+        }
+        probes
+    }
+
+    fn record(&mut self, kind: ProbeKind, rtt: Option<Duration>) {
+        let result = &mut self.result;
+        self.pending = self.pending.saturating_sub(1);
+        match kind {
+            ProbeKind::Small(_) => {
+                result.small = result.small.into_iter().chain(rtt).min();
+                result.lost += u32::from(rtt.is_none());
+            }
+            ProbeKind::Full => {
+                result.full = result.full.or(rtt);
+                result.path_mtu = result.full.map(|_| result.target.full_length());
+            }
+            ProbeKind::Sized(size) => {
+                let Some(search) = &mut self.search else { return };
+                search.record(size, rtt.is_some());
+                result.path_mtu = search.result();
+            }
+            ProbeKind::Underlay => result.host_answers = result.host_answers.max(Some(rtt.is_some())),
+        }
     }
 }

@@ -14,8 +14,8 @@ use tartan_model::{Family, Path, PathFault};
 use crate::paths::PeerPaths;
 use crate::target::Track;
 use crate::{
-    Flight, Flights, Health, Moment, PATIENCE, PathChange, PathSet, Peer, Probe, ProbeTarget, Reply,
-    TargetReport, probe,
+    Echo, Flight, Flights, Health, Moment, PATIENCE, PathChange, Peer, Probe, ProbeKind, ProbeTarget, Reply,
+    TargetReport,
 };
 
 /// How often a round of probes goes out.
@@ -34,6 +34,10 @@ const DOWN: usize = 8;
 const OTHERS: usize = 3;
 /// Peers in question at once; more wait for their turn.
 const QUESTIONS: usize = 32;
+/// The loss of a path is measured only while fewer peers than this are in question, so that dead ones are still found quickly.
+const WATCHED: usize = 16;
+/// Packets in a second that an idle node may send by its uplink besides probes, to the store and in the mesh.
+const IDLE_UPLINK: u64 = 10;
 /// Peers that are known to have traffic.
 const KNOWN_BUSY: usize = 256;
 /// How long a peer counts as one with traffic.
@@ -114,7 +118,8 @@ impl Ways {
 pub struct Engine {
     peers: BTreeMap<Peer, Ways>,
     remotes: BTreeMap<IpAddr, Peer>,
-    flights: Flights<(Peer, Path)>,
+    /// Each with its peer, and the path and remote address of its target.
+    flights: Flights<(Peer, Path, IpAddr)>,
     /// Their nonces in the order of their sending, as they time out.
     waiting: VecDeque<(Moment, u64)>,
     /// Those in question, and when they are asked again.
@@ -142,6 +147,12 @@ pub struct Engine {
     look_at: Moment,
     /// When anybody answered last.
     answered: Option<Moment>,
+    /// Until then all probes are full-sized.
+    full_until: Moment,
+    /// Until then probes on direct paths are full-sized, because the uplink carries traffic.
+    uplink_busy_until: Moment,
+    /// The uplink's counter of sent packets at the last round, and the probes and replies that this node has sent since.
+    uplink_packets: (Option<u64>, u64),
 }
 
 impl Engine {
@@ -291,17 +302,25 @@ impl Engine {
         ways.paths.is_unreported = false;
         let lossy = ways.paths.lossy();
         let mut probes = Vec::new();
+        let has_traffic = self.busy.contains_key(&peer) || now < self.full_until;
         for track in &mut ways.tracks {
-            self.own += track.in_tunnel() * track.sizes().len() as u64;
-            for size in track.sizes() {
-                let (whose, remote) = ((peer, track.lane.path), track.lane.remote);
-                let flight = Flight { whose, size: *size, remote, sent: now, lost: false };
-                let numbers = self.flights.send(flight, chance());
-                self.waiting.push_back((now, numbers.1));
-                probes.push(probe(&track.lane, *size, numbers, lossy));
-                count(&mut self.counters.sent, track.lane.family());
+            let path = track.lane.path;
+            let wants_full = has_traffic
+                || path == Path::Direct && now < self.uplink_busy_until
+                || ways.paths.is_reported(path, now);
+            for kind in track.next_probes(wants_full, now) {
+                let probe =
+                    self.flights.send((peer, path, track.lane.remote), &track.lane, kind, now, chance());
+                self.waiting.push_back((now, probe.nonce));
+                probes.push(Probe { lossy, ..probe });
+                self.uplink_packets.1 += 1;
+                if kind != ProbeKind::Underlay {
+                    self.own += track.in_tunnel();
+                }
+                if is_counted(kind) {
+                    count(&mut self.counters.sent, track.lane.family());
+                }
             }
-            track.on_sent(now);
         }
         if let Some(at) = self.questions.get_mut(&peer) {
             *at = now + OFTEN;
@@ -309,30 +328,56 @@ impl Engine {
         probes
     }
 
-    /// An answer came; one that is to nothing that was asked is passed over.
-    pub fn answered(&mut self, reply: Reply, now: Moment) {
-        let Some(Flight { whose: (peer, path), size, sent, .. }) = self.flights.answered(&reply) else {
-            return;
-        };
-        let rtt = now.saturating_sub(sent);
-        self.samples.push(rtt);
-        self.answered = Some(now);
-        let is_it = |track: &Track| track.is(path, reply.from);
-        self.change(peer, is_it, now, |track| track.on_answer(size, rtt, now));
+    /// Records the exact time at which a probe was handed to the kernel.
+    pub fn sent(&mut self, probe: &Probe, at: Moment) {
+        self.flights.set_sent(probe.nonce, at);
     }
 
-    /// A probe of another node's came in from this address; `lossy` is what it says of the paths between the two.
-    pub fn heard(&mut self, from: IpAddr, lossy: PathSet, now: Moment) {
+    /// Records a reply that the kernel received at `at`. A reply to an unknown probe is ignored.
+    pub fn answered(&mut self, reply: Reply, at: Moment) {
+        let Some(Flight { whose: (peer, path, remote), kind, sent, .. }) = self.flights.answered(&reply)
+        else {
+            return;
+        };
+        let rtt = at.saturating_sub(sent);
+        if is_counted(kind) {
+            self.samples.push(rtt);
+            self.answered = Some(at);
+        }
+        self.change(peer, |track| track.is(path, remote), at, |track| track.on_answer(kind, rtt, at));
+    }
+
+    /// Makes the probes of the next round full-sized, because a user is looking at the results.
+    pub fn verify_soon(&mut self, now: Moment) {
+        self.full_until = self.round_at.max(now) + OFTEN;
+    }
+
+    /// Takes the uplink's counter of sent packets, at each round. Direct paths have no counters of their own.
+    pub fn uplink_sent(&mut self, packets: u64, now: Moment) {
+        let (before, own) = std::mem::replace(&mut self.uplink_packets, (Some(packets), 0));
+        if before.is_some_and(|before| packets.saturating_sub(before) > own + IDLE_UPLINK) {
+            self.uplink_busy_until = now + BUSY_FOR;
+        }
+    }
+
+    /// Returns true if some peer is reached without VXLAN.
+    pub fn has_direct_paths(&self) -> bool {
+        !self.direct.is_empty()
+    }
+
+    /// Records a probe of another node that came from this address.
+    pub fn heard(&mut self, from: IpAddr, echo: &Echo, now: Moment) {
         let Some(peer) = self.remotes.get(&from).copied() else { return };
+        self.uplink_packets.1 += 1;
         let is_it = |track: &Track| track.lane.remote == from && track.is_in_use();
         if let Some(ways) = self.peers.get_mut(&peer) {
             ways.touched = now;
-            ways.paths.heard(lossy, now);
+            ways.paths.heard(echo.lossy, now);
             // The kernel has answered it, by the path in use.
             let by = ways.tracks.iter().find(|track| is_it(track));
             self.own += by.map_or(0, Track::in_tunnel);
         }
-        self.change(peer, is_it, now, |track| track.on_heard(now));
+        self.change(peer, is_it, now, |track| track.on_heard(echo.is_padded, now));
     }
 
     fn count_losses(&mut self, now: Moment) {
@@ -343,12 +388,14 @@ impl Engine {
             }
             if let Some(flight) = self.flights.by_nonce.get_mut(nonce).filter(|flight| !flight.lost) {
                 flight.lost = true;
-                lost.push((flight.whose, flight.remote, flight.size));
+                lost.push((flight.whose, flight.kind));
             }
         }
-        for ((peer, path), remote, size) in lost {
-            count(&mut self.counters.lost, Family::of(remote));
-            self.change(peer, |track| track.is(path, remote), now, |track| track.on_loss(size, now));
+        for ((peer, path, remote), kind) in lost {
+            if is_counted(kind) {
+                count(&mut self.counters.lost, Family::of(remote));
+            }
+            self.change(peer, |track| track.is(path, remote), now, |track| track.on_loss(kind, now));
         }
         while let Some((_, nonce)) = self.waiting.front().filter(|(sent, _)| *sent + LATE <= now).copied() {
             self.waiting.pop_front();
@@ -395,9 +442,11 @@ impl Engine {
                 kind.remove(peer);
             }
         }
-        if !ways.is_in_question() {
+        let others = self.questions.len() - usize::from(self.questions.contains_key(peer));
+        let is_watched = others < WATCHED && ways.tracks.iter().any(Track::is_watched);
+        if !ways.is_in_question() && !is_watched {
             self.questions.remove(peer);
-        } else if self.questions.len() < QUESTIONS {
+        } else if others < QUESTIONS {
             self.questions.entry(*peer).or_insert(now);
         }
     }
@@ -478,6 +527,13 @@ impl Engine {
         self.all().filter(|(_, health)| is_ill(*health)).map(|(peer, _)| *peer).collect()
     }
 
+    /// Returns the peers whose path in use works, but loses packets.
+    pub fn lossy(&self) -> Vec<Peer> {
+        let is_lossy =
+            |ways: &Ways| ways.tracks.iter().any(|track| track.is_in_use() && track.loss().is_some());
+        self.peers.iter().filter(|(_, ways)| is_lossy(ways)).map(|(peer, _)| *peer).collect()
+    }
+
     /// The peers that do not answer.
     pub fn down(&self) -> impl Iterator<Item = &Peer> {
         // Others only have another path that does not answer.
@@ -491,6 +547,11 @@ fn turn<V>(map: &BTreeMap<Peer, V>, last: Option<Peer>) -> impl Iterator<Item = 
     let rest = last.map_or(Bound::Excluded(Peer::from_bytes([0; 16])), Bound::Included);
     let (before, behind) = (map.range((Bound::Unbounded, rest)), map.range((from, Bound::Unbounded)));
     behind.chain(before).map(|(peer, _)| *peer)
+}
+
+/// Returns true for the probes that test a path, as opposed to those that diagnose its fault.
+fn is_counted(kind: ProbeKind) -> bool {
+    matches!(kind, ProbeKind::Small(_) | ProbeKind::Full)
 }
 
 fn count(of: &mut [u64; 2], family: Family) {

@@ -6,8 +6,10 @@
 
 mod check;
 mod engine;
+mod loss;
 mod packet;
 mod paths;
+mod search;
 mod target;
 
 use std::collections::BTreeMap;
@@ -18,7 +20,7 @@ use tartan_model::{Family, IfName, Mtu, NetworkName, NodeId, Path};
 
 pub use check::{CheckResult, ConnectivityCheck};
 pub use engine::{Change, Counters, Engine};
-pub use packet::{Echo, EchoKind, decode, encode};
+pub use packet::{Echo, EchoKind, decode, echo_in_packet, encode};
 pub use paths::{PathChange, PathSet};
 pub use target::{Health, TargetReport};
 
@@ -43,9 +45,16 @@ pub struct ProbeTarget {
     pub full: Mtu,
     /// The device to send by, where another path is in use; None if this one is.
     pub device: Option<IfName>,
+    /// The underlay addresses of this node and of the peer. If the path is silent, a ping between them tells a blocked port
+    /// from a dead link. `None` behind NAT, where the router would answer.
+    pub underlay: Option<(IpAddr, IpAddr)>,
 }
 
 impl ProbeTarget {
+    fn full_length(&self) -> u16 {
+        u16::try_from(u32::from(self.full)).unwrap_or(u16::MAX)
+    }
+
     /// Whether both are the same way, in use or not.
     fn is_same_way(&self, other: &ProbeTarget) -> bool {
         self.network == other.network
@@ -61,13 +70,17 @@ impl ProbeTarget {
     }
 }
 
-/// How large a probe is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Size {
-    /// As small as can be.
-    Small,
-    /// As large as should pass.
+/// The purpose of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProbeKind {
+    /// The smallest packet, with its number among the small probes of its path.
+    Small(u32),
+    /// The largest packet that should pass.
     Full,
+    /// A packet of this many bytes, in the search for the largest one that passes.
+    Sized(u16),
+    /// A small packet to the peer's underlay address.
+    Underlay,
 }
 
 /// A probe to send: an echo request.
@@ -102,7 +115,7 @@ pub struct Reply {
 #[derive(Debug, Clone, Copy)]
 struct Flight<T> {
     whose: T,
-    size: Size,
+    kind: ProbeKind,
     remote: IpAddr,
     sent: Moment,
     lost: bool,
@@ -123,16 +136,32 @@ impl<T> Default for Flights<T> {
 }
 
 impl<T> Flights<T> {
-    /// Sends one more: its number, and its nonce by `chance`, which no other has.
-    fn send(&mut self, flight: Flight<T>, chance: u64) -> (u16, u64) {
+    /// Registers a probe of a target, and returns it. `chance` becomes its nonce unless another probe has that.
+    fn send(&mut self, whose: T, target: &ProbeTarget, kind: ProbeKind, now: Moment, chance: u64) -> Probe {
         let mut nonce = chance;
         while self.by_nonce.contains_key(&nonce) {
             nonce = nonce.wrapping_add(1);
         }
-        self.by_nonce.insert(nonce, flight);
+        let length = match kind {
+            ProbeKind::Small(_) | ProbeKind::Underlay => None,
+            ProbeKind::Full => Some(target.full_length()),
+            ProbeKind::Sized(length) => Some(length),
+        };
+        let ((local, remote), device) = match target.underlay.filter(|_| kind == ProbeKind::Underlay) {
+            Some(ends) => (ends, None),
+            None => ((target.local, target.remote), target.device.clone()),
+        };
+        self.by_nonce.insert(nonce, Flight { whose, kind, remote, sent: now, lost: false });
         let sequence = self.sequence;
         self.sequence = sequence.wrapping_add(1);
-        (sequence, nonce)
+        Probe { local, remote, sequence, nonce, length, device, lossy: PathSet::default() }
+    }
+
+    /// Corrects the time at which a probe was sent.
+    fn set_sent(&mut self, nonce: u64, at: Moment) {
+        if let Some(flight) = self.by_nonce.get_mut(&nonce) {
+            flight.sent = at;
+        }
     }
 
     /// Takes out the one that this is an answer to.
@@ -140,15 +169,6 @@ impl<T> Flights<T> {
         self.by_nonce.get(&reply.nonce).filter(|flight| flight.remote == reply.from)?;
         self.by_nonce.remove(&reply.nonce)
     }
-}
-
-fn probe(lane: &ProbeTarget, size: Size, (sequence, nonce): (u16, u64), lossy: PathSet) -> Probe {
-    let length = match size {
-        Size::Small => None,
-        Size::Full => Some(u16::try_from(u32::from(lane.full)).unwrap_or(u16::MAX)),
-    };
-    let (local, remote, device) = (lane.local, lane.remote, lane.device.clone());
-    Probe { local, remote, sequence, nonce, length, device, lossy }
 }
 
 /// A peer, as far as probes go.

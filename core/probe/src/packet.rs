@@ -34,6 +34,8 @@ pub struct Echo {
     /// The paths between the two nodes that lose packets as far as the sender of a request knows. Release 0.1.0 says nothing,
     /// which reads as none.
     pub lossy: PathSet,
+    /// True if it is padded, to test large packets.
+    pub is_padded: bool,
 }
 
 /// Types of echoes: request, reply.
@@ -89,7 +91,18 @@ pub fn decode(family: Family, message: &[u8]) -> Option<Echo> {
         sequence: u16::from_be_bytes(*sequence),
         nonce: u64::from_be_bytes(*nonce),
         lossy: PathSet::from_bits(rest.first().copied().unwrap_or(0)),
+        is_padded: rest.len() > 1,
     })
+}
+
+/// Returns the probe or reply that an IP packet carries, if any. Probes have neither IP options nor extension headers.
+pub fn echo_in_packet(packet: &[u8]) -> Option<Echo> {
+    let family = match packet {
+        [0x45, _, _, _, _, _, _, _, _, 1, ..] => Family::Ipv4,
+        [0x60..=0x6f, _, _, _, _, _, 58, ..] => Family::Ipv6,
+        _ => return None,
+    };
+    decode(family, packet.get(ip_header(family)..)?)
 }
 
 /// The internet checksum (RFC 1071).

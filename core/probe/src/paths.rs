@@ -20,6 +20,9 @@ const CALM: Duration = Duration::from_secs(300);
 /// How long a report of the peer counts. Of many peers each is asked, and reports, only now and then.
 const REPORTED: Duration = Duration::from_secs(60);
 
+/// The least change of a loss percentage that is reported.
+const LOSS_STEP: u8 = 10;
+
 /// A set of paths.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PathSet(u8);
@@ -119,7 +122,8 @@ impl PeerPaths {
         let mut lossy = Vec::new();
         for path in [Path::Direct, Path::Vxlan] {
             let mut verdict = verdict(tracks, path);
-            if matches!(verdict, Verdict::Faulty(_)) {
+            // The peer measures partial loss by itself. If only this direction loses packets, it may keep the path.
+            if matches!(verdict, Verdict::Faulty(fault) if !fault.is_partial()) {
                 lossy.push(path);
             } else if tracks.iter().any(|track| track.lane.path == path) && self.is_reported(path, now) {
                 verdict = Verdict::Faulty(PathFault::NoAnswerForPeer);
@@ -135,7 +139,7 @@ impl PeerPaths {
         changes
     }
 
-    fn is_reported(&self, path: Path, now: Moment) -> bool {
+    pub(crate) fn is_reported(&self, path: Path, now: Moment) -> bool {
         let fresh = self.reported.filter(|(_, at)| now.saturating_sub(*at) < REPORTED);
         fresh.is_some_and(|(lossy, _)| lossy.contains(path))
     }
@@ -164,7 +168,14 @@ impl Record {
                     self.faults = if is_again { self.faults.saturating_add(1) } else { 1 };
                     self.failed = Some(now);
                 }
-                self.fault = Some(fault);
+                // Each change has the peer's routes decided again.
+                let is_similar = matches!(
+                    (before, fault),
+                    (Some(PathFault::Loss(old)), PathFault::Loss(new)) if old.abs_diff(new) < LOSS_STEP
+                );
+                if !is_similar {
+                    self.fault = Some(fault);
+                }
             }
             Verdict::Whole if before.is_none() => {}
             Verdict::Whole => {
@@ -185,9 +196,12 @@ impl Record {
 
 /// What the targets of a path tell together.
 fn verdict(tracks: &[Track], path: Path) -> Verdict {
-    let healths = tracks.iter().filter(|track| track.lane.path == path).map(|track| track.health);
-    match healths.max() {
-        Some(Health::Works) => Verdict::Whole,
+    let tracks = tracks.iter().filter(|track| track.lane.path == path);
+    match tracks.clone().map(|track| track.health).max() {
+        Some(Health::Works) => tracks
+            .filter_map(Track::loss)
+            .max()
+            .map_or(Verdict::Whole, |loss| Verdict::Faulty(PathFault::Loss(loss))),
         Some(Health::LargeLost) => Verdict::Faulty(PathFault::LargePacketsLost),
         Some(Health::OneWay | Health::Dead) => Verdict::Faulty(PathFault::NoAnswer),
         Some(Health::Unknown) | None => Verdict::Unknown,

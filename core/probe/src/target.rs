@@ -5,10 +5,16 @@ use std::time::Duration;
 
 use tartan_model::{Family, Mtu, NetworkName, Path};
 
-use crate::{Moment, ProbeTarget, Size};
+use crate::loss::{CLEAN, LossWindow};
+use crate::search::MtuSearch;
+use crate::{Moment, ProbeKind, ProbeTarget};
 
 /// Full probes lost in a row until a way is not taken to work any more.
 const LOST: u8 = 4;
+/// The same on a path that loses some packets anyway.
+const LOST_IF_LOSSY: u8 = 10;
+/// The interval between full-sized probes on an idle path. A fault of large packets must be found within 30 s.
+const FULL_INTERVAL: Duration = Duration::from_secs(26);
 /// Answers in a row until a way is taken to work again.
 const GOOD: u8 = 2;
 /// A way that dies again within this time has to work for longer the next time.
@@ -65,6 +71,14 @@ pub struct TargetReport {
     pub silent: Option<Moment>,
     /// The usual round trip.
     pub rtt: Option<Duration>,
+    /// The percentage of recent probes that got no answer.
+    pub loss: u8,
+    /// True if the path works, but loses packets again and again.
+    pub is_lossy: bool,
+    /// The size of the largest packet that is known to pass.
+    pub path_mtu: Option<u16>,
+    /// While the path is silent, whether the peer answers at its underlay address. `None` if that cannot be tested.
+    pub host_answers: Option<bool>,
 }
 
 /// A way with what is known of it.
@@ -85,6 +99,16 @@ pub(crate) struct Track {
     /// Deaths within [`CALM`] of each other, and the last.
     deaths: u8,
     died: Option<Moment>,
+    losses: LossWindow,
+    /// The number of probes still to send at short intervals, to measure the loss.
+    watch: u32,
+    /// When large packets were last seen to pass, or their size was last searched for.
+    verified: Moment,
+    search: Option<MtuSearch>,
+    /// The result of the last search.
+    found: Option<u16>,
+    /// Underlay probes lost since the last one was answered; `None` if none was.
+    lost_underlay: Option<u8>,
 }
 
 impl Track {
@@ -103,6 +127,12 @@ impl Track {
             good_small: 0,
             deaths: 0,
             died: None,
+            losses: LossWindow::default(),
+            watch: 0,
+            verified: now,
+            search: None,
+            found: None,
+            lost_underlay: None,
         }
     }
 
@@ -117,7 +147,20 @@ impl Track {
             answered: self.answered,
             silent: self.silent,
             rtt: self.rtt,
+            loss: if self.health.is_down() { 100 } else { self.losses.percent() },
+            is_lossy: self.loss().is_some(),
+            path_mtu: match self.health {
+                Health::Works => Some(self.lane.full_length()),
+                Health::LargeLost => self.found,
+                Health::Unknown | Health::OneWay | Health::Dead => None,
+            },
+            host_answers: self.lane.underlay.map(|_| self.lost_underlay.is_some_and(|lost| lost < LOST)),
         }
+    }
+
+    /// Returns the percentage of lost probes if the path works but is lossy.
+    pub(crate) fn loss(&self) -> Option<u8> {
+        (self.health == Health::Works && self.losses.is_lossy()).then(|| self.losses.percent())
     }
 
     /// Whether packets take this way; else it is only tried.
@@ -135,61 +178,116 @@ impl Track {
         u64::from(self.lane.path == Path::Vxlan)
     }
 
-    /// A way that works is asked with a full probe only: its answer tells of small ones, too.
-    pub(crate) fn sizes(&self) -> &'static [Size] {
-        if self.health == Health::Works && self.lost_full == 0 {
-            &[Size::Full]
-        } else {
-            &[Size::Full, Size::Small]
+    /// Returns the probes to send now. An idle path that works gets a small one; `wants_full` makes that a full-sized one.
+    pub(crate) fn next_probes(&mut self, wants_full: bool, now: Moment) -> Vec<ProbeKind> {
+        self.silent.get_or_insert(now);
+        let is_old = now.saturating_sub(self.verified) >= FULL_INTERVAL;
+        let (full, small) = match self.health {
+            Health::Works if self.lost_full == 0 && self.lost_small == 0 => {
+                (wants_full || is_old, self.watch > 0 || !(wants_full || is_old))
+            }
+            Health::OneWay | Health::Dead => (self.good_small > 0, true),
+            Health::Works | Health::Unknown | Health::LargeLost => (true, true),
+        };
+        self.watch = self.watch.saturating_sub(1);
+        let mut probes = Vec::new();
+        probes.extend(full.then_some(ProbeKind::Full));
+        probes.extend(small.then(|| ProbeKind::Small(self.losses.send())));
+        if self.lost_small > 0 && self.lane.underlay.is_some() && self.is_in_use() {
+            probes.push(ProbeKind::Underlay);
         }
+        if self.health == Health::LargeLost && self.is_in_use() {
+            if self.search.is_none() && (self.found.is_none() || is_old) {
+                (self.search, self.verified) = (Some(MtuSearch::new(self.lane.full_length())), now);
+            }
+            probes.extend(self.search.iter_mut().flat_map(MtuSearch::next_round).map(ProbeKind::Sized));
+        }
+        probes
+    }
+
+    /// Returns true while the path's loss is being measured.
+    pub(crate) fn is_watched(&self) -> bool {
+        self.health == Health::Works && self.watch > 0
     }
 
     /// Whether its state is about to change, so that it is worth asking often.
     pub(crate) fn is_in_question(&self) -> bool {
         match self.health {
-            Health::Works => self.lost_full > 0,
+            Health::Works => self.lost_full > 0 || self.lost_small > 0,
             Health::Unknown => self.lost_full > 0 || self.good_small > 0,
-            Health::LargeLost => self.good_full > 0 || self.lost_small > 0,
+            Health::LargeLost => {
+                let is_searching = self.is_in_use() && (self.search.is_some() || self.found.is_none());
+                self.good_full > 0 || self.lost_small > 0 || is_searching
+            }
             Health::OneWay | Health::Dead => self.good_full > 0 || self.good_small > 0,
         }
     }
 
-    pub(crate) fn on_sent(&mut self, now: Moment) {
-        self.silent.get_or_insert(now);
-    }
-
-    pub(crate) fn on_answer(&mut self, size: Size, rtt: Duration, now: Moment) {
-        self.answered = Some(now);
-        self.silent = None;
-        // As TCP smooths it (RFC 6298, section 2).
-        self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + rtt) / 8));
-        self.lost_small = 0;
-        match size {
-            Size::Full => {
-                self.lost_full = 0;
+    pub(crate) fn on_answer(&mut self, kind: ProbeKind, rtt: Duration, now: Moment) {
+        match kind {
+            ProbeKind::Underlay => {
+                self.lost_underlay = Some(0);
+                return;
+            }
+            ProbeKind::Sized(size) => return self.record_search(size, true),
+            ProbeKind::Full => {
+                (self.lost_full, self.verified) = (0, now);
                 self.good_full = self.good_full.saturating_add(1);
             }
-            Size::Small => self.good_small = self.good_small.saturating_add(1),
+            ProbeKind::Small(number) => {
+                // Full probes from the time of the outage say nothing about large packets.
+                if self.health.is_down() && self.good_small == 0 {
+                    self.lost_full = 0;
+                }
+                self.losses.set(number, false);
+                self.good_small = self.good_small.saturating_add(1);
+            }
         }
+        (self.answered, self.silent) = (Some(now), None);
+        (self.lost_small, self.lost_underlay) = (0, None);
+        // As TCP smooths it (RFC 6298, section 2).
+        self.rtt = Some(self.rtt.map_or(rtt, |old| (old * 7 + rtt) / 8));
         self.judge(now);
     }
 
-    pub(crate) fn on_loss(&mut self, size: Size, now: Moment) {
-        match size {
-            Size::Full => {
+    pub(crate) fn on_loss(&mut self, kind: ProbeKind, now: Moment) {
+        match kind {
+            ProbeKind::Underlay => {
+                self.lost_underlay = self.lost_underlay.map(|lost| lost.saturating_add(1));
+                return;
+            }
+            ProbeKind::Sized(size) => return self.record_search(size, false),
+            ProbeKind::Full => {
                 self.good_full = 0;
                 self.lost_full = self.lost_full.saturating_add(1);
             }
-            Size::Small => {
+            ProbeKind::Small(number) => {
+                self.losses.set(number, true);
                 self.good_small = 0;
                 self.lost_small = self.lost_small.saturating_add(1);
             }
         }
+        if self.health == Health::Works {
+            self.watch = CLEAN + 2;
+        }
         self.judge(now);
     }
 
-    pub(crate) fn on_heard(&mut self, now: Moment) {
+    fn record_search(&mut self, size: u16, is_answered: bool) {
+        let Some(search) = &mut self.search else { return };
+        search.record(size, is_answered);
+        if let Some(found) = search.result() {
+            (self.found, self.search) = (Some(found), None);
+        }
+    }
+
+    /// Records a probe of the peer. A large one and its reply test both directions, and the peer reports if that fails, so this
+    /// node need not send its own.
+    pub(crate) fn on_heard(&mut self, is_large: bool, now: Moment) {
         self.heard = Some(now);
+        if is_large && self.health == Health::Works {
+            self.verified = now;
+        }
         self.judge(now);
     }
 
@@ -209,13 +307,18 @@ impl Track {
             self.since = now;
             self.good_full = 0;
             self.good_small = 0;
+            (self.search, self.found, self.watch) = (None, None, 0);
+            self.losses.clear();
         }
         self.health = next;
     }
 
     fn next(&self, now: Moment) -> Health {
-        let silent = self.lost_full >= LOST && self.lost_small >= LOST - 1;
-        let only_small = self.lost_full >= LOST && self.lost_small == 0;
+        let lost = if self.losses.gaps() > 1 { LOST_IF_LOSSY } else { LOST };
+        // The first lost probe had either size. All later ones were sent in both.
+        let silent =
+            self.lost_full.max(self.lost_small) >= lost && self.lost_full.min(self.lost_small) >= lost - 1;
+        let only_small = self.lost_full >= lost && self.lost_small == 0;
         match self.health {
             Health::Unknown if self.good_full > 0 => Health::Works,
             Health::LargeLost | Health::OneWay | Health::Dead if self.good_full >= self.needed() => {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use tartan_model::Mac;
+use tartan_probe::{EchoKind, echo_in_packet};
 
 use crate::frame::Kind;
 use crate::ip::{self, CWR, ETHERNET, Headers, PSH_FIN, TCP_FLAGS, Transport};
@@ -80,6 +81,27 @@ impl<'a> Outgoing<'a> {
         self.headers.map(|headers| headers.destination)
     }
 
+    /// Returns whether it is a request or a reply, if it belongs to the agents' health probes.
+    pub(crate) fn echo(&self) -> Option<EchoKind> {
+        Some(echo_in_packet(self.packet.get(self.link..)?)?.kind)
+    }
+
+    /// Returns true for the frames that a segment carries even when no pod sends anything: ARP, IGMP, NDP and MLD.
+    pub(crate) fn is_link_control(&self) -> bool {
+        let byte = |offset: usize| self.packet.get(ETHERNET + offset).copied();
+        match self.packet.get(12..ETHERNET).filter(|_| self.link == ETHERNET) {
+            Some([0x08, 0x06]) => true,
+            // Byte 9 of the header is the protocol.
+            Some([0x08, 0x00]) => byte(9) == Some(2),
+            // NDP has the ICMPv6 types 133 to 137. MLD follows an 8-byte hop-by-hop header (RFC 3810, section 5).
+            Some([0x86, 0xdd]) => matches!(
+                (byte(6), byte(40), byte(48)),
+                (Some(58), Some(133..=137), _) | (Some(0), Some(58), Some(130..=132 | 143))
+            ),
+            _ => false,
+        }
+    }
+
     /// The MAC address that a frame is for.
     pub(crate) fn mac(&self) -> Option<Mac> {
         self.packet.first_chunk().map(|bytes| Mac::from_bytes(*bytes))
@@ -153,5 +175,29 @@ impl Segments<'_> {
             *flags &= if number > 0 { !CWR } else { u8::MAX };
             *flags &= if self.payload(number + 1).is_some() { !PSH_FIN } else { u8::MAX };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether a frame of this type, with these bytes set in its packet, counts as link control.
+    fn is_link_control(ether_type: u16, bytes: &[(usize, u8)]) -> bool {
+        let mut frame = vec![0; ETHERNET + 64];
+        frame[12..ETHERNET].copy_from_slice(&ether_type.to_be_bytes());
+        bytes.iter().for_each(|(offset, value)| frame[ETHERNET + offset] = *value);
+        let with_offload = [&[0; crate::offload::LENGTH], frame.as_slice()].concat();
+        Outgoing::read_frame(&with_offload).unwrap().is_link_control()
+    }
+
+    #[test]
+    fn only_arp_igmp_ndp_and_mld_are_link_control() {
+        assert!(is_link_control(0x0806, &[]) && is_link_control(0x0800, &[(9, 2)]));
+        assert!(
+            is_link_control(0x86dd, &[(6, 58), (40, 135)]) && is_link_control(0x86dd, &[(40, 58), (48, 143)])
+        );
+        assert!(!is_link_control(0x0800, &[(9, 6)]) && !is_link_control(0x86dd, &[(6, 58), (40, 128)]));
+        assert!(!is_link_control(0x86dd, &[(6, 17), (40, 135)]));
     }
 }

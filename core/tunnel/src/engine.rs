@@ -9,12 +9,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tartan_model::{Mac, NodeId};
+use tartan_probe::{EchoKind, echo_in_packet};
 
 use crate::cut::Outgoing;
 use crate::fragment::Reassembly;
 use crate::frame::{self, HEADER, Header, Kind};
 use crate::index::Index;
-use crate::ip::CONGESTED;
+use crate::ip::{CONGESTED, ETHERNET};
 use crate::join::{Device, Incoming, Joiner};
 use crate::outbox::Outbox;
 use crate::peer::{Peer, node_number};
@@ -300,13 +301,17 @@ impl Engine {
             is_congested: origin.ecn == CONGESTED,
         };
         match kind {
-            Kind::Ip | Kind::Ethernet => self.joiner.add(bytes, content, packet, device),
+            Kind::Ip | Kind::Ethernet => {
+                self.note_echo_reply(&packet, bytes.get(content.clone()).unwrap_or_default());
+                self.joiner.add(bytes, content, packet, device)
+            }
             Kind::Fragment | Kind::EthernetFragment => {
                 let part = bytes.get(content).unwrap_or_default();
                 let Some(mut whole) = self.reassembly.add(header.source, header.counter, part)? else {
                     return Ok(());
                 };
                 self.joiner.deliver(bytes, device);
+                self.note_echo_reply(&packet, &whole);
                 let content = 0..whole.len();
                 self.joiner.add(&mut whole, content, packet, device)?;
                 self.joiner.deliver(&mut whole, device);
@@ -318,6 +323,17 @@ impl Engine {
             }
             // One within another: no node makes such a thing.
             Kind::Relay => Err(DropReason::Malformed),
+        }
+    }
+
+    /// Lets the sender's path know if a packet is the reply to one of the agent's health probes.
+    fn note_echo_reply(&mut self, packet: &Incoming, content: &[u8]) {
+        let ip = content.get(if packet.is_frame { ETHERNET } else { 0 }..).unwrap_or_default();
+        if echo_in_packet(ip).is_some_and(|echo| echo.kind == EchoKind::Reply)
+            && let Some(peer) = self.peers.get_mut(packet.peer)
+        {
+            peer.on_echo_reply();
+            self.timers.update(packet.peer, peer);
         }
     }
 

@@ -20,6 +20,7 @@ mod frame;
 mod index;
 mod ip;
 mod join;
+mod loss;
 mod offload;
 mod outbox;
 mod path;
@@ -123,6 +124,8 @@ pub enum Event {
     Alive(NodeId),
     /// The peer does not answer any more.
     Silent(NodeId),
+    /// The straight path to the peer loses this percentage of round trips; `None` if it no longer does.
+    Loss(NodeId, Option<u8>),
     /// Datagrams to the first go through the second from now on; None: they are not passed on by others any more.
     Relayed(NodeId, Option<NodeId>),
     /// A datagram of a handshake, from a peer or a stranger.

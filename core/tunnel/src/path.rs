@@ -8,9 +8,12 @@ use std::mem;
 use std::time::Duration;
 
 use crate::Moment;
+use crate::loss::LossMeter;
 
 /// Passes everywhere with IPv4, which has to take packets of 576 bytes (RFC 791, section 3.2).
 pub(crate) const SMALLEST: u16 = 548;
+/// The size that marks a probe of the [`LossMeter`]. Its datagram is as short as possible.
+const METER: u16 = 0;
 /// Passes nearly everywhere: with its headers it has the 1280 bytes that IPv6 has to take (RFC 8200, section 5).
 const BASE: u16 = 1232;
 /// How exactly the size is found, in bytes.
@@ -54,6 +57,11 @@ pub(crate) struct Path {
     round_trip: Duration,
     due: Moment,
     raise_at: Moment,
+    meter: LossMeter,
+    /// When the reply to one of the agent's health probes is overdue.
+    echo_due: Option<Moment>,
+    /// When to send one small probe, whose answer counts like such a reply.
+    check_at: Option<Moment>,
 }
 
 impl Path {
@@ -72,6 +80,9 @@ impl Path {
             round_trip: Duration::ZERO,
             due: start,
             raise_at: start + RAISE,
+            meter: LossMeter::default(),
+            echo_due: None,
+            check_at: None,
         }
     }
 
@@ -102,7 +113,42 @@ impl Path {
 
     /// When [`Path::tick`] has something to do.
     pub(crate) fn due(&self) -> Moment {
-        self.due
+        [self.meter.due(), self.echo_due, self.check_at].into_iter().flatten().fold(self.due, Moment::min)
+    }
+
+    /// Returns the percentage of failed round trips if the path works but is lossy.
+    pub(crate) fn loss(&self) -> Option<u8> {
+        self.meter.percent()
+    }
+
+    pub(crate) fn measure_loss(&mut self, now: Moment) {
+        self.meter.start(now);
+    }
+
+    /// Records that the agent sends a health probe to the peer. Its reply proves the path, so no round is needed unless the
+    /// reply is missing.
+    pub(crate) fn on_echo_request(&mut self, now: Moment) {
+        if self.is_alive == Some(true) {
+            self.echo_due.get_or_insert(now + self.timeout());
+        }
+    }
+
+    /// Records that a frame such as ARP or IGMP is sent. Idle nodes send these too, so one small probe stands in for a full round.
+    pub(crate) fn on_link_control(&mut self, now: Moment) {
+        if self.is_alive != Some(true) {
+            self.on_sent(now);
+        } else if self.echo_due.is_none() && self.meter.due().is_none() {
+            self.check_at = Some(now);
+            self.on_echo_request(now);
+        }
+    }
+
+    pub(crate) fn on_echo_reply(&mut self) {
+        self.echo_due = None;
+    }
+
+    fn timeout(&self) -> Duration {
+        (self.round_trip * 3).max(BUSY)
     }
 
     /// Begins the next round then, if it would begin later.
@@ -112,8 +158,20 @@ impl Path {
         }
     }
 
-    /// Ends a round if it is over, and begins the next if it is time. Returns the sizes to probe.
+    /// Returns the sizes to probe now.
     pub(crate) fn tick(&mut self, now: Moment) -> Vec<u16> {
+        if self.echo_due.take_if(|due| *due <= now).is_some() {
+            self.meter.start(now);
+            self.begin_by(now);
+        }
+        let mut sizes = self.advance_round(now);
+        let is_check_due = self.check_at.take().is_some();
+        sizes.extend((self.meter.tick(self.timeout(), now) || is_check_due).then_some(METER));
+        sizes
+    }
+
+    /// Ends a round if it is over, and begins the next if it is time. Returns the sizes to probe.
+    fn advance_round(&mut self, now: Moment) -> Vec<u16> {
         if self.due > now {
             return Vec::new();
         }
@@ -145,6 +203,10 @@ impl Path {
 
     /// The peer answered a probe of this size.
     pub(crate) fn on_answer(&mut self, size: u16, sent: Moment, now: Moment) {
+        if size == METER {
+            self.echo_due = None;
+            return self.meter.on_answer(sent);
+        }
         let took = now.saturating_sub(sent);
         if size > self.limit || took > STALE {
             return;
@@ -207,6 +269,9 @@ impl Path {
 
     /// Nothing was answered: datagrams may be too large from now on, or the peer is gone.
     fn lose(&mut self, now: Moment) {
+        if self.lost == 0 && self.is_alive == Some(true) {
+            self.meter.start(now);
+        }
         self.lost = self.lost.saturating_add(1);
         self.size = self.size.min(BASE);
         self.ceiling = self.limit.saturating_add(1);

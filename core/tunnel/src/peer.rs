@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tartan_handshake::DirectionKeys;
 use tartan_model::{Cipher, Mtu, NodeId};
+use tartan_probe::EchoKind;
 
 use crate::cut::Outgoing;
 use crate::fragment;
@@ -29,6 +30,8 @@ pub(crate) struct Peer {
     detour: Option<Detour>,
     /// Nodes that were asked whether they reach it.
     asked: Vec<Detour>,
+    /// The earliest time at which to look for a relay because the straight path is lossy.
+    relay_search_at: Moment,
     /// What the timers know of it.
     pub(crate) due: Option<Moment>,
     /// Where it should be.
@@ -56,6 +59,7 @@ struct Reported {
     is_alive: Option<bool>,
     mtu: Option<u16>,
     relay: Option<NodeId>,
+    loss: Option<u8>,
 }
 
 /// The number of a node in frames.
@@ -79,6 +83,7 @@ impl Peer {
             path: Path::new(datagram_limit(settings.mtu, config.address), start),
             detour: None,
             asked: Vec::new(),
+            relay_search_at: now,
             due: None,
             configured: config.address,
             address: config.address,
@@ -137,7 +142,7 @@ impl Peer {
 
     /// Whether it passes datagrams on for this node.
     pub(crate) fn passes_on(&self) -> bool {
-        self.unreachable.is_some() && self.path.is_alive() == Some(true) && self.path.lost() == 0
+        self.unreachable.is_some() && self.path.is_alive() == Some(true) && self.is_straight_good()
     }
 
     /// Whether it and another peer answer each other, as far as they have published.
@@ -211,8 +216,19 @@ impl Peer {
             number += 1;
         }
         train.end_packet(wire);
-        self.path_in_use().on_sent(now);
+        match packet.echo() {
+            None if packet.is_link_control() => self.path_in_use().on_link_control(now),
+            None => self.path_in_use().on_sent(now),
+            Some(EchoKind::Request) => self.path_in_use().on_echo_request(now),
+            Some(EchoKind::Reply) => {}
+        }
         Ok(())
+    }
+
+    /// Records the peer's reply to one of the agent's health probes.
+    pub(crate) fn on_echo_reply(&mut self) {
+        self.path.on_echo_reply();
+        self.path_in_use().on_echo_reply();
     }
 
     /// Datagrams that it got were too large for the link.
@@ -255,13 +271,16 @@ impl Peer {
         let (id, relay) = (self.id, self.relay());
         let overhead = self.sealer.overhead() + if relay.is_some() { HEADER } else { 0 };
         let mtu = self.path_in_use().found().map(|size| size.saturating_sub(overhead as u16));
-        let now = Reported { is_alive: self.path.is_alive(), mtu, relay };
+        let now = Reported { is_alive: self.path.is_alive(), mtu, relay, loss: self.path.loss() };
         if now.is_alive != self.reported.is_alive {
             let event = |is_alive| if is_alive { Event::Alive(id) } else { Event::Silent(id) };
             events.extend(now.is_alive.map(event));
         }
         if now.mtu != self.reported.mtu {
             events.extend(mtu.map(|mtu| Event::PathMtu(id, mtu)));
+        }
+        if now.loss != self.reported.loss {
+            events.push(Event::Loss(id, now.loss));
         }
         if relay != self.reported.relay {
             events.push(Event::Relayed(id, relay));

@@ -183,7 +183,8 @@ impl<F: FnMut(Report)> Worker<F> {
                     Command::Bfd(peer, None) => self.speaker.connect(peer, now),
                     Command::Bfd(peer, Some(failure)) => self.speaker.lose(peer, failure, now),
                     Command::Paths { range, max, answer } => {
-                        let paths = self.speaker.table().report(range).take(max);
+                        let paths =
+                            self.speaker.table().report(range).chain(self.speaker.discarded(range)).take(max);
                         // Whoever asked may have gone away.
                         let _ = answer.send(paths.collect());
                     }
@@ -385,6 +386,9 @@ impl<F: FnMut(Report)> Worker<F> {
             self.log.note(change, now);
         }
         self.log.poll(now);
+        for (peer, prefix, reason) in self.speaker.take_discards() {
+            warn!("BGP peer {peer}: discarded the route to {prefix}: {reason}; see all: tartan bgp routes");
+        }
         if !routes.is_empty() {
             (self.report)(Report::Routes(routes));
         }

@@ -5,12 +5,15 @@ use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::sys::socket::{
-    AddressFamily, ControlMessage, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, SockaddrIn6,
-    SockaddrStorage, recvmsg, sendmsg, setsockopt, socket, sockopt,
+    AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockProtocol, SockType,
+    SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg, sendmsg, setsockopt, socket, sockopt,
 };
+use nix::sys::time::TimeSpec;
+use nix::time::{ClockId, clock_gettime};
 use tartan_model::{Family, IfName};
 
 use crate::{KernelError, netns, sys};
@@ -34,6 +37,8 @@ pub struct IcmpMessage {
     pub from: IpAddr,
     /// The start of the message, beginning with the ICMP header. Long messages are truncated.
     pub message: Vec<u8>,
+    /// When the kernel received it. For a request, when it was read.
+    pub received: Instant,
 }
 
 /// The ICMP sockets for one address family.
@@ -157,6 +162,7 @@ fn open_family(family: Family, id: u16) -> io::Result<FamilySockets> {
     sys::attach_filter(replies.as_fd(), &icmp_filter(family, reply, Some(id)))?;
     sys::attach_filter(requests.as_fd(), &icmp_filter(family, request, None))?;
     sys::attach_filter(by_device.as_fd(), &[DROP_ALL])?;
+    setsockopt(&replies, sockopt::ReceiveTimestampns, &true)?;
     for socket in [&replies, &by_device] {
         never_fragment(family, socket)?;
     }
@@ -233,7 +239,23 @@ fn drain(family: Family, socket: &OwnedFd) -> Vec<(Family, IcmpMessage)> {
 fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<IcmpMessage>> {
     let mut buffer = [0; MAX_READ_LEN];
     let mut parts = [IoSliceMut::new(&mut buffer)];
-    let received = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, None, MsgFlags::MSG_DONTWAIT)?;
+    let mut control = nix::cmsg_space!(TimeSpec);
+    let received = recvmsg::<SockaddrStorage>(
+        socket.as_raw_fd(),
+        &mut parts,
+        Some(&mut control),
+        MsgFlags::MSG_DONTWAIT,
+    )?;
+    // The kernel's timestamps are wall-clock times (socket(7), `SO_TIMESTAMPNS`).
+    let stamp = received.cmsgs().into_iter().flatten().find_map(|message| match message {
+        ControlMessageOwned::ScmTimestampns(stamp) => Some(Duration::from(stamp)),
+        _ => None,
+    });
+    #[expect(clippy::disallowed_methods, reason = "the timestamp is of this clock, and microseconds old")]
+    let now = clock_gettime(ClockId::CLOCK_REALTIME).map(Duration::from);
+    let age = stamp.zip(now.ok()).map_or(Duration::ZERO, |(stamp, now)| now.saturating_sub(stamp));
+    let read_at = Instant::now();
+    let arrival = read_at.checked_sub(age).unwrap_or(read_at);
     let (length, address) = (received.bytes, received.address);
     let read = buffer.get(..length.min(MAX_READ_LEN)).unwrap_or_default();
     let message = match family {
@@ -245,5 +267,9 @@ fn receive(family: Family, socket: &OwnedFd) -> nix::Result<Option<IcmpMessage>>
         .as_sockaddr_in()
         .map(|from| IpAddr::V4(from.ip()))
         .or_else(|| address.as_sockaddr_in6().map(|from| IpAddr::V6(from.ip())));
-    Ok(from.zip(message).map(|(from, message)| IcmpMessage { from, message: message.into() }))
+    Ok(from.zip(message).map(|(from, message)| IcmpMessage {
+        from,
+        message: message.into(),
+        received: arrival,
+    }))
 }

@@ -484,7 +484,7 @@ impl Kernel {
 
     /// Reads all links into the link table. This must finish before any link is converted to a row, because the dump
     /// may list a port before its bridge.
-    fn read_links(&mut self) -> Result<Vec<LinkInfo>, KernelError> {
+    pub(crate) fn read_links(&mut self) -> Result<Vec<LinkInfo>, KernelError> {
         let dump = self.requests.dump(&tables::links())?;
         let seen: Vec<LinkInfo> = dump.messages().filter_map(|message| LinkInfo::read(&message)).collect();
         self.links.clear();

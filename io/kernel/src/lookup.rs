@@ -9,17 +9,26 @@ use tartan_model::{Cidr, Family, IfName};
 
 use crate::kernel::Kernel;
 use crate::read::{oif, route_key};
-use crate::{KernelError, Request, message, routes};
+use crate::{KernelError, Marks, PROTOCOL, Request, message, routes, tables};
 
 /// The route that the kernel selects for a destination address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteMatch {
     /// The outgoing link, or `None` if the route drops or rejects packets.
     pub link: Option<IfName>,
+    /// The next hop, if the route has exactly one.
+    pub gateway: Option<IpAddr>,
     /// The route's destination prefix.
     pub dst: Cidr,
     /// The routing table that contains the route.
     pub table: u32,
+}
+
+impl std::fmt::Display for RouteMatch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.dst)?;
+        self.link.iter().try_for_each(|link| write!(f, " (dev {link})"))
+    }
 }
 
 impl Kernel {
@@ -30,7 +39,53 @@ impl Kernel {
         let route = self.get_route(address, RouteFlags::FibMatch | table)?;
         let (dst, _) = route_key(&route)?;
         let link = oif(&route).and_then(|index| self.links.name(index).cloned());
-        Some(RouteMatch { link, dst, table: routes::table(&route) })
+        Some(RouteMatch {
+            link,
+            gateway: routes::gateway(&route.attributes),
+            dst,
+            table: routes::table(&route),
+        })
+    }
+
+    /// The same as [`Kernel::foreign_routes_over`], for a caller that does not follow the node's kernel.
+    ///
+    /// # Errors
+    /// Fails if the links or routes cannot be read.
+    pub fn read_foreign_routes(ranges: &[Cidr]) -> Result<Vec<RouteMatch>, KernelError> {
+        let mut kernel = Kernel::open(Marks::Node)?;
+        kernel.read_links()?;
+        kernel.foreign_routes_over(ranges)
+    }
+
+    /// Returns the routes of other programs in the main table that overlap one of these ranges. Default routes are left out, as
+    /// are the two halves by which VPNs replace them.
+    ///
+    /// # Errors
+    /// Fails if the routes cannot be read.
+    pub fn foreign_routes_over(&mut self, ranges: &[Cidr]) -> Result<Vec<RouteMatch>, KernelError> {
+        let mut found = Vec::new();
+        for family in
+            Family::ALL.into_iter().filter(|family| ranges.iter().any(|range| range.family() == *family))
+        {
+            for message in tables::dump_routes(&mut self.requests, family, None)?.messages() {
+                // Byte 5 of struct rtmsg is the protocol.
+                if message.byte(5) == PROTOCOL || routes::uses_owned_link(&message, &self.links) {
+                    continue;
+                }
+                let Ok(RouteNetlinkMessage::NewRoute(route)) = message.parse() else { continue };
+                let (Some((dst, _)), Some(index)) = (route_key(&route), oif(&route)) else { continue };
+                let table = routes::table(&route);
+                if table == routes::MAIN_TABLE
+                    && dst.length() > 1
+                    && ranges.iter().any(|range| range.overlaps(&dst))
+                {
+                    let (link, gateway) =
+                        (self.links.name(index).cloned(), routes::gateway(&route.attributes));
+                    found.push(RouteMatch { link, gateway, dst, table });
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Returns the priority of the first policy routing rule that looks up `table`.

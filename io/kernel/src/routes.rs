@@ -17,7 +17,7 @@ use crate::message;
 use crate::read::{Links, from_route, route_key};
 use crate::write::{CREATE, PlannedRequest, REPLACE, plan, plan_removal};
 
-const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
 /// Resolves a link name to its index. Fails if the link does not exist.
 pub(crate) type LinkIndex<'a> = &'a dyn Fn(&IfName) -> Result<u32, StepError>;
@@ -245,7 +245,7 @@ impl Links {
     }
 }
 
-fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+pub(crate) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(address) => from_route(address),
         RouteAttribute::Via(RouteVia::Inet6(address)) => Some(IpAddr::V6(*address)),

@@ -35,8 +35,7 @@ pub struct NotStarted {
 /// # Errors
 /// When there is no such pod, or its namespace cannot be entered.
 pub fn in_pod(lab: &LabName, pod: &PodName, command: &[OsString]) -> Result<NotStarted> {
-    let missing =
-        format!("lab {lab}: there is no pod {pod}; `tartan lab status --name {lab}` lists the pods");
+    let missing = format!("lab {lab}: there is no pod {pod}; `tartan lab status --lab {lab}` lists the pods");
     become_in(&lab.pod_netns(pod), missing, command)
 }
 
@@ -47,7 +46,7 @@ pub fn in_pod(lab: &LabName, pod: &PodName, command: &[OsString]) -> Result<NotS
 /// When there is no such node, or its namespace cannot be entered.
 pub fn on_node(lab: &LabName, node: &str, command: &[OsString]) -> Result<NotStarted> {
     let missing = format!(
-        "lab {lab}: there is no node {node}; `tartan lab status --name {lab}` lists the nodes, \
+        "lab {lab}: there is no node {node}; `tartan lab status --lab {lab}` lists the nodes, \
          and every lab has {OUTSIDE} and {WIRE}"
     );
     become_in(&lab.netns(node), missing, command)

@@ -47,7 +47,7 @@ pub fn remove(lab: &LabName, fault: &Fault, programs: &Programs) -> Result<()> {
     let state = state::load(lab)?;
     if !state.faults.iter().any(|other| other.is_same(fault)) {
         bail!(Usage(format!(
-            "lab {lab}: the fault `{fault}` is not active; `tartan lab status --name {lab}` lists those that are"
+            "lab {lab}: the fault `{fault}` is not active; `tartan lab status --lab {lab}` lists those that are"
         )));
     }
     if let Some(name) = fault.ended() {
@@ -101,7 +101,7 @@ fn refuse_across(state: &State, fault: &Fault) -> Result<()> {
 fn refuse_twice(state: &State, fault: &Fault) -> Result<()> {
     if let Some(other) = state.faults.iter().find(|other| other.clashes(fault)) {
         bail!(Usage(format!(
-            "lab {0}: the fault `{other}` is already active; heal it: tartan lab fault rm {other} --name {0}",
+            "lab {0}: the fault `{other}` is already active; heal it: tartan lab fault rm {other} --lab {0}",
             state.name
         )));
     }

@@ -90,7 +90,7 @@ pub fn wait_for_all(state: &State) -> Result<()> {
         ended.map_or(Ok(()), |NodeState { name, .. }| {
             let error = anyhow!(
                 "its agent has ended, and no fault ended it: it left the cluster, was uninstalled, or died; \
-                 `tartan lab node rm {name} --name {}` takes the node away",
+                 `tartan lab node rm {name} --lab {}` takes the node away",
                 state.name
             );
             Err(agent::with_log(&state.name, name, &error))

@@ -222,16 +222,16 @@ pub fn load(lab: &LabName) -> Result<State> {
     let path = path(lab);
     let too_long = fs::metadata(&path).is_ok_and(|file| file.len() > MAX_FILE);
     if too_long {
-        bail!("{}: longer than 16 MiB; take the lab down: tartan lab down --name {lab}", path.display());
+        bail!("{}: longer than 16 MiB; take the lab down: tartan lab down --lab {lab}", path.display());
     }
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            bail!(Usage(format!("lab {lab} is not up; bring it up: tartan lab up --name {lab}")))
+            bail!(Usage(format!("lab {lab} is not up; bring it up: tartan lab up --lab {lab}")))
         }
         other => other.with_context(|| format!("cannot read {}", path.display()))?,
     };
     serde_json::from_str(&text)
-        .with_context(|| format!("{}: take the lab down: tartan lab down --name {lab}", path.display()))
+        .with_context(|| format!("{}: take the lab down: tartan lab down --lab {lab}", path.display()))
 }
 
 /// Writes the file of a new lab.

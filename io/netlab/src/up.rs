@@ -118,8 +118,8 @@ fn check(options: &Options) -> Result<Object> {
 fn claim(lab: &LabName) -> Result<()> {
     let taken = || {
         Usage(format!(
-            "lab {lab} is up already, or something of it is left; take it down: tartan lab down --name {lab}; \
-             or bring up another beside it: tartan lab up --name OTHER"
+            "lab {lab} is up already, or something of it is left; take it down: tartan lab down --lab {lab}; \
+             or bring up another beside it: tartan lab up --lab OTHER"
         ))
     };
     if !namespaces(lab)?.is_empty() || !shared::join(lab)? {

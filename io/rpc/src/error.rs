@@ -109,7 +109,7 @@ fn advice(socket: &Path, reason: Errno) -> String {
         (Errno::EACCES | Errno::EPERM, _) => "only root may ask it: try again with sudo".into(),
         (Errno::EAGAIN, _) => "it is too busy to take a connection: try again in a moment".into(),
         (_, Some(lab)) => {
-            format!("see the lab's nodes, and whether their agents run: tartan lab status --name {lab}")
+            format!("see the lab's nodes, and whether their agents run: tartan lab status --lab {lab}")
         }
         (_, None) => {
             "is tartand running? start it with `systemctl start tartand` or name its socket with --socket"

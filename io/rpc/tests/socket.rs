@@ -175,7 +175,7 @@ fn a_missing_socket_is_explained() {
 fn errors_about_an_agent_of_a_lab_do_not_lead_to_systemd() {
     let path = Path::new(tartan_rpc::LABS).join("t-none/n2/tartand.sock");
     let missing = call(&path, &Request::Status, None, SOON).unwrap_err().to_string();
-    assert!(missing.ends_with(": tartan lab status --name t-none"), "{missing}");
+    assert!(missing.ends_with(": tartan lab status --lab t-none"), "{missing}");
     let silent = RpcError::Timeout { path, seconds: 1 }.to_string();
     assert!(silent.ends_with("`tail /run/tartan-lab/t-none/n2/tartand.log`"), "{silent}");
 }

@@ -16,13 +16,13 @@ pub(crate) const NO_USER: &str = "user name is empty";
 #[derive(Debug, Clone, Error)]
 pub(crate) enum Fault {
     /// No connection, or it broke.
-    #[error("etcd at {endpoint} cannot be reached: {reason}")]
+    #[error("cannot reach etcd at {endpoint}: {reason}")]
     Broken { endpoint: String, reason: String },
     /// No answer.
     #[error("etcd at {endpoint} does not answer within {:.1} s", patience.as_secs_f64())]
     Late { endpoint: String, patience: Duration },
     /// Another connection, with a new token, may help.
-    #[error("etcd at {endpoint} does not know us any more: {reason}")]
+    #[error("etcd at {endpoint} rejected the auth token: {reason}")]
     LoggedOut { endpoint: String, reason: String },
     /// It answers, and says no.
     #[error("etcd at {endpoint} refuses: {reason}")]
@@ -139,6 +139,10 @@ fn chain(error: &(dyn Error + 'static)) -> String {
 
 /// The text, and what to do where the cause is known.
 fn explained(text: &str) -> String {
+    // The layers of the gRPC client add nothing to what the operating system reports.
+    if let Some((_, cause)) = text.rsplit_once("tcp connect error: ") {
+        return cause.split(" (os error").next().unwrap_or(cause).to_lowercase();
+    }
     let hints = [
         ("UnknownIssuer", "its certificate is of no authority in etcd_ca"),
         ("BadSignature", "its certificate is of no authority in etcd_ca"),

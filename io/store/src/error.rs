@@ -68,7 +68,7 @@ pub enum StoreError {
     },
 
     /// The store cannot be reached, or its machinery failed.
-    #[error("the store {store} cannot be used: mend the cause, then try again")]
+    #[error("{store}")]
     Unavailable {
         /// Which store, as a URL.
         store: String,

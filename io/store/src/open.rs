@@ -75,7 +75,7 @@ pub enum OpenError {
     },
 
     /// The system failed in another way.
-    #[error("{} cannot be opened: mend the cause, or name another file as `store`", .path.display())]
+    #[error("cannot open {} (the setting `store`)", .path.display())]
     System {
         /// The file or folder.
         path: PathBuf,
@@ -85,7 +85,7 @@ pub enum OpenError {
     },
 
     /// SQLite failed in another way.
-    #[error("SQLite cannot open {}: mend the cause, or name another file as `store`", .path.display())]
+    #[error("SQLite cannot open {} (the setting `store`)", .path.display())]
     Sqlite {
         /// The file.
         path: PathBuf,

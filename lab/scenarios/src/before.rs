@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tartan_store::{Sqlite, Store};
 
-use crate::{Lab, holds_within};
+use crate::{Lab, holds_within, wait_until};
 
 /// The addresses in a result of the plugin.
 pub fn addresses(result: &Value) -> Vec<String> {
@@ -41,15 +41,21 @@ pub fn state(lab: &Lab) -> String {
     format!("{kernel}\n{fdb:#?}\n{rules:#?}\n{}", lab.ask("n1", &["endpoints"]))
 }
 
-/// The keys of the endpoints in the agent's records and in the cluster's store.
+/// The keys of the endpoints in the records of `n1`, once the cluster's store has the same ones.
 pub fn kept_endpoints(lab: &Lab) -> Vec<String> {
-    let files = [lab.file("n1", "state/records.db"), lab.file("store", "tartan.db")];
-    let kept = files.iter().flat_map(|file| {
+    let keys = |file: std::path::PathBuf| -> Vec<String> {
         assert!(file.is_file(), "no {}", file.display());
-        let store = Sqlite::open(file).expect("the store");
-        store.list("endpoint/").expect("its entries").entries
+        let entries = Sqlite::open(&file).expect("the store").list("endpoint/").expect("its entries").entries;
+        entries.into_iter().map(|entry| entry.key).collect()
+    };
+    let recorded = keys(lab.file("n1", "state/records.db"));
+    let own = format!("endpoint/{}/", lab.status("n1")["id"].as_str().expect("an id"));
+    wait_until("the store has the same pods as the records", Duration::from_secs(15), || {
+        let published = keys(lab.file("store", "tartan.db"));
+        let published = published.iter().filter_map(|key| key.strip_prefix(&own));
+        published.eq(recorded.iter().filter_map(|key| key.strip_prefix("endpoint/")))
     });
-    kept.map(|entry| entry.key).collect()
+    recorded
 }
 
 /// Waits until a node that had no pods before is as it was.

@@ -19,6 +19,11 @@ use tartan_store::{Sqlite, Store};
 
 /// What a node has, in its kernel, in the cluster's store and in its own records.
 fn state(lab: &Lab) -> String {
+    tartan_scenarios::wait_until(
+        "the node has published its health",
+        std::time::Duration::from_secs(15),
+        || entries(&lab.file("store", "tartan.db")).contains("health"),
+    );
     let kernel = ["-o link", "address", "-4 route", "-6 route", "neighbor show nud permanent"].map(|what| {
         let args: Vec<&str> = ["ip"].into_iter().chain(what.split(' ')).collect();
         let text = lab.on_node("n1", &args);

@@ -44,7 +44,7 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
     // An agent that goes on adds pods from its block and removes them, without the store.
     lab.lab(&["pod", "rm", "spare"]).ok();
     lab.lab(&["pod", "add", "late", "--node", "n2"]).ok();
-    let words = "etcd at 172.30.255.254:2379 cannot be reached";
+    let words = "cannot reach etcd at 172.30.255.254:2379";
     wait_until("n2 misses etcd", PATIENCE, || lab.status("n2")["reasons"].to_string().contains(words));
     let status = lab.status("n2");
     assert_eq!((&status["store"]["connected"], &status["healthy"]), (&false.into(), &false.into()));
@@ -86,8 +86,8 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
 
     lab.lab(&["store", "wipe"]).ok();
     wait_until("everything is put back", PATIENCE, || {
-        // Three nodes, three blocks of each family, a network.
-        lab.etcd_keys("").len() == 10
+        // Three nodes, three blocks of each family, three pods, a network.
+        lab.etcd_keys("").len() == 13
     });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
     let status = lab.status("n1");

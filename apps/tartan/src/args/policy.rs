@@ -14,16 +14,24 @@ use crate::lab::OneFamily;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan explain web db:5432                       # pods of namespace default
+  # pods of namespace default
+  tartan explain web db:5432
+  # also send a packet
+  tartan explain web db:5432 --probe
   tartan explain shop/web shop/db:53 --protocol udp
-  tartan explain -n shop web db:53                 # both are of namespace shop
-  tartan explain 192.0.2.7 shop/web:80             # a client outside
-  tartan explain shop/web node:n2:22               # a node
+  # both are of namespace shop
+  tartan explain -n shop web db:53
+  # a client outside
+  tartan explain 192.0.2.7 shop/web:80
+  # a node
+  tartan explain shop/web node:n2:22
   tartan explain web '[2001:db8::1]:443' -o json
-  tartan explain web 192.0.2.7 --icmp 13           # another message than an echo request
-  tartan explain web shop/web:8443 --http 'GET /api'   # a request, about which the server's proxy asks
-On the node that the packets start from, the answer also says how they go, and whether they are lost on the way.
-Policies judge the pods behind a Service, not its address: name such a pod or, in Kubernetes, the Service's address and port.")]
+  # another message than an echo request
+  tartan explain web 192.0.2.7 --icmp 13
+  # an HTTP request
+  tartan explain web shop/web:8443 --http 'GET /api'
+
+The answer also names known faults on the nodes of both ends. On the client's node it shows the path. Policies apply to the pods behind a Service, not to its address: name such a pod or, in Kubernetes, the Service's address and port.")]
 pub(crate) struct ExplainArgs {
     /// The client: [NAMESPACE/]POD, an address, or node:NAME
     #[arg(value_name = "SRC")]
@@ -49,6 +57,9 @@ pub(crate) struct ExplainArgs {
     /// A request, as in 'GET /api' or 'GET example.com/api' [default: whether any request is allowed]
     #[arg(long, value_name = "METHOD PATH", conflicts_with = "icmp")]
     pub(crate) http: Option<HttpRequest>,
+    /// Also send a real packet from the client, and report if the result differs from the verdict
+    #[arg(long, conflicts_with = "http")]
+    pub(crate) probe: bool,
 }
 
 /// An end of a connection as it was typed.
@@ -88,18 +99,24 @@ impl Typed<Target> {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan plan -f network.yaml                  # as if the file were applied
-  tartan plan -f policies/ --check             # for scripts: is any connection judged otherwise
-  tartan plan --from main/ --to branch/        # compares the policies of two folders, without an agent
-With files, it also lists the connections that would be judged otherwise, in groups that no policy distinguishes, and the
-living connections of this node that would end. Ask other nodes for theirs.")]
+  # as if the file were applied
+  tartan plan -f network.yaml
+  # for scripts: exit 1 on any effect
+  tartan plan -f policies/ --check
+  # compares two folders, without an agent
+  tartan plan --from main/ --to branch/
+
+With files, it lists outages, changed settings, changed verdicts, and the established connections of this node that would be cut. Ask other nodes for theirs. Without files, it lists what this node's kernel lacks.")]
 pub(crate) struct PlanArgs {
     /// As if these objects were applied: a file, a folder with .yaml, .yml and .json files, or - for standard input
     #[arg(short, long = "file", value_name = "FILE|DIR|-")]
     pub(crate) files: Vec<PathBuf>,
-    /// Exit with code 1 if a connection would be judged otherwise, or would end
+    /// Exit with code 1 if a verdict would change, or if traffic would or may be cut
     #[arg(long)]
     pub(crate) check: bool,
+    /// Also list each change in this node's kernel
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
     /// Compare the objects in this folder or file with those of --to; no agent is asked
     #[arg(long, value_name = "DIR", requires = "to", conflicts_with = "files")]
     pub(crate) from: Option<PathBuf>,
@@ -117,12 +134,8 @@ Examples:
   tartan policy lint
   tartan policy lint -f manifests/             # without an agent
   kubectl get envoyfilter,authorizationpolicy,configmap,pod -A -o yaml | tartan policy lint -f -
-Codes: RuleNeverDecides (earlier rules decide, or nobody fits), SelectorMatchesNothing, AllowsEverything (a rule without any
-condition beside others that only allow), NobodyAsks (rules about requests to pods without a proxy), HbonePortShut (a pod in Istio's
-ambient mode does not get what ztunnel sends), AnswersDenied (a policy with doNotTrack allows connections, but not their answers).
-Rules are held against the pods that there are now, or in the files.
-In files also settings of Istio and Envoy by which requests pass without a question: AuthorizerFailsOpen, AuthorizerAskedInPart,
-AuthorizerOffForRoute, PortsPastProxy.")]
+
+Codes: RuleNeverDecides (earlier rules decide, or nobody fits), SelectorMatchesNothing, AllowsEverything (a rule without any condition beside others that only allow), NobodyAsks (rules about requests to pods without a proxy), HbonePortShut (a pod in Istio's ambient mode does not get what ztunnel sends), AnswersDenied (a policy with doNotTrack allows connections, but not their answers). Rules are held against the pods that there are now, or in the files. In files also settings of Istio and Envoy by which requests pass without a question: AuthorizerFailsOpen, AuthorizerAskedInPart, AuthorizerOffForRoute, PortsPastProxy.")]
     Lint {
         #[command(flatten)]
         objects: Offline,
@@ -131,9 +144,10 @@ AuthorizerOffForRoute, PortsPastProxy.")]
     #[command(after_help = "\
 Examples:
   tartan policy test expected.yaml
-  tartan policy test expected.yaml -f manifests/      # without an agent, as in CI
-The file is a list of {from: shop/web, to: 'shop/db:5432', verdict: allow}, with ends as `tartan explain` takes them. Each may
-also have protocol, family, sourcePort, icmp and http. The first file with a difference is the last that is read.")]
+  # without an agent, as in CI
+  tartan policy test expected.yaml -f manifests/
+
+The file is a list of {from: shop/web, to: 'shop/db:5432', verdict: allow}, with ends as `tartan explain` takes them. Each may also have protocol, family, sourcePort, icmp and http. The first file with a difference is the last that is read.")]
     Test {
         /// A file with what is expected, or - for standard input
         #[arg(required = true, value_name = "FILE|-")]
@@ -146,6 +160,7 @@ also have protocol, family, sourcePort, icmp and http. The first file with a dif
 Examples:
   tartan policy graph --svg policies.svg
   tartan policy graph -f manifests/ | dot -Tpdf -o policies.pdf
+
 Pods that no policy distinguishes are one box. Others are the ranges that policies name, and `outside` for everybody else.")]
     Graph {
         /// Write a picture to this file instead

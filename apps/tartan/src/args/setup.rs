@@ -12,10 +12,14 @@ use crate::usage::preset;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan init                                             # containers of this machine
-  tartan init --preset canal --pool 10.7.0.0/16           # with network policy, and a range of your choice
+  # containers of this machine
+  tartan init
+  # with network policy, and a range of your choice
+  tartan init --preset canal --pool 10.7.0.0/16
   tartan init --store etcd://HOST --pool 10.7.0.0/16 --pool fd00:7::/56
-  tartan init --preset weave                              # the first of several machines, without a store
+  # the first of several machines, without a store
+  tartan init --preset weave
+
 The agent must be running. An existing network is not changed.")]
 pub(crate) struct Init {
     /// The defaults of the network: flannel; canal, which adds network policy; calico, with routes by BGP; or weave, one
@@ -29,6 +33,9 @@ pub(crate) struct Init {
     /// The cluster's store; written to the agent's configuration [default: the store configured there, and gossip for weave]
     #[arg(long, value_name = "URL")]
     pub(crate) store: Option<String>,
+    /// Do not ask if a pool overlaps a route of this machine
+    #[arg(short, long)]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) places: SetupPlaces,
 }
@@ -37,9 +44,13 @@ pub(crate) struct Init {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  tartan join                                   # on a machine of the cluster: prints the command for the next one
-  tartan join etcd://HOST                       # on the new machine: joins it
-  tartan join gossip://192.0.2.1                # the same without a store: names any machine that is in the mesh
+  # on a machine of the cluster: prints the command for the next one
+  tartan join
+  # on the new machine: joins it
+  tartan join etcd://HOST
+  # the same without a store: names any machine that is in the mesh
+  tartan join gossip://192.0.2.1
+
 Passwords and keys are not printed: first copy their files, and name them in /etc/tartan/tartand.toml there.")]
 pub(crate) struct Join {
     /// The cluster's store, or gossip://HOST[:PORT][,…] with some of its machines

@@ -33,6 +33,6 @@ pub(crate) fn bundle(cluster: &Kubectl, node: Option<&str>, path: &Path, output:
     ));
     match output {
         Output::Json => output::print(&output::json(&json!({"file": path, "node": agent.node}))?),
-        Output::Table | Output::Yaml => Ok(()),
+        Output::Table | Output::Wide | Output::Yaml => Ok(()),
     }
 }

@@ -1,6 +1,6 @@
 //! Asks the agents of a cluster: that of one node, or those of all at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 
 use anyhow::{Result, anyhow};
@@ -8,7 +8,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tartan_api::explain::Party;
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::Status;
+use tartan_api::verb::{ConditionRow, NodeRow, Status};
+use tartan_model::HealthState;
 
 use crate::ask::Agent;
 use crate::kubectl::{Kubectl, text};
@@ -50,6 +51,25 @@ impl Kubectl {
             Party::Address(_) => None,
         };
         self.agent(node.as_deref())
+    }
+
+    /// Marks the health of nodes whose agents do not run as unknown. Agents cannot tell: they go by the kubelets' leases.
+    ///
+    /// # Errors
+    /// Fails if kubectl does not answer.
+    pub(crate) fn mark_stopped_agents(&self, nodes: &mut [NodeRow]) -> Result<()> {
+        let (agents, absent) = self.agents_and_absent()?;
+        let running: BTreeSet<&str> = agents.iter().map(|agent| agent.node.as_str()).collect();
+        for node in nodes.iter_mut().filter(|node| !running.contains(node.name.as_str())) {
+            let condition = |reason| ConditionRow {
+                code: "AgentNotRunning".into(),
+                message: format!("no agent runs: {reason}"),
+                count: 1,
+            };
+            node.state = HealthState::Unknown;
+            node.conditions = absent.get(node.name.as_str()).map(condition).into_iter().collect();
+        }
+        Ok(())
     }
 
     /// Asks the agents of all nodes that should have one.
@@ -101,7 +121,7 @@ impl<T: Serialize> Answers<T> {
                     self.by_node.iter().map(|(node, answer)| (node, answer)).collect();
                 print(&json(&by_node)?)?;
             }
-            Output::Table | Output::Yaml => print_text(&text(&self.by_node))?,
+            Output::Table | Output::Wide | Output::Yaml => print_text(&text(&self.by_node))?,
         }
         self.check()
     }
@@ -137,7 +157,7 @@ impl Answers<Status> {
         let missing = self.missing.iter().map(|(node, reason)| {
             let condition = json!({"code": "AgentNotRunning", "message": reason, "count": 1});
             let status =
-                json!({"node": node, "healthy": false, "reasons": [reason], "warnings": [], "conditions": [condition]});
+                json!({"node": node, "healthy": false, "state": "unknown", "reasons": [reason], "warnings": [], "conditions": [condition]});
             (node, status)
         });
         self.by_node.iter().map(|(node, status)| (node, json!(status))).chain(missing).collect()

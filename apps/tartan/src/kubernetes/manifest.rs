@@ -32,11 +32,10 @@ Examples:
   tartan manifest --preset canal --set mtu=1400 >tartan.yaml
   tartan manifest --set 'pools=[{cidr: 10.7.0.0/16}]' --set image=registry.example.com/tartan:0.1.0
   tartan manifest --set metrics=true --set secrets=[bgp-passwords]
-  tartan manifest --calico-crds | kubectl create -f -   # only in clusters where Calico never was
-The keys of --set are those below `spec` of a ClusterNetwork, and image, imagePullSecrets, interface,
-cniBinDir, cniConfDir, apiServerHost, apiServerPort, secrets, metrics, healthPort, metricsPort,
-sleevePort, resources and tolerations. Values are YAML, so a list is written in brackets.
-In a running cluster, only the keys of the network that you name are changed.")]
+  # only in clusters where Calico never was
+  tartan manifest --calico-crds | kubectl create -f -
+
+The keys of --set are those below `spec` of a ClusterNetwork, and image, imagePullSecrets, interface, cniBinDir, cniConfDir, apiServerHost, apiServerPort, secrets, metrics, healthPort, metricsPort, sleevePort, resources and tolerations. Values are YAML, so a list is written in brackets. In a running cluster, only the keys of the network that you name are changed.")]
 pub(crate) struct Manifest {
     /// The defaults of the network: flannel; canal, which adds network policy; calico, with routes by BGP; or weave,
     /// one encrypted Ethernet segment [default: flannel in a new cluster]
@@ -70,7 +69,7 @@ fn manifest(args: &Manifest) -> Result<String> {
     let network = network.resolve().map_err(|error| Usage(error.to_string()))?;
     if network.encryption != Encryption::Off {
         say(format_args!(
-            "note: encryption needs a password. Unless the cluster has one: tartan mesh password ./password; \
+            "note: encryption needs a password. Unless the cluster has one: tartan encryption password ./password; \
              kubectl --namespace tartan-system create secret generic encryption --from-file=./password"
         ));
     }

@@ -155,6 +155,7 @@ fn what_a_node_publishes_is_defined() {
         sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) }),
         unreachable: Some(vec!["fedcba9876543210fedcba9876543210".parse().unwrap()]),
         knows: KNOWN_KINDS,
+        health: None,
     };
     let block = AddressBlockSpec {
         network: "default".parse().unwrap(),

@@ -6,15 +6,24 @@ use tartan_netlab::names::LabNode;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tartan lab fault add partition n1 n2     # nothing passes between the two
-  tartan lab fault add one-way n1 n2       # n2 hears nothing from n1, but n1 hears n2
-  tartan lab fault add block-udp 8472      # no VXLAN between any nodes
-  tartan lab fault add mtu n1 n2 1400      # larger packets vanish without an ICMP error
-  tartan lab fault add loss n1 outside 30  # also with `outside`, the host beyond the nodes' links
-  tartan lab fault add partition n1 r1     # also with routers of `tartan lab router add`
-  tartan lab fault add kill n3             # several stand at once; `tartan lab status` shows them
-  tartan lab fault rm partition n1 n2      # one is healed
-  tartan lab fault clear                   # all are";
+  # nothing passes between the two
+  tartan lab fault add partition n1 n2
+  # n2 hears nothing from n1, but n1 hears n2
+  tartan lab fault add one-way n1 n2
+  # no VXLAN between any nodes
+  tartan lab fault add block-udp 8472
+  # larger packets vanish without an ICMP error
+  tartan lab fault add mtu n1 n2 1400
+  # also with `outside`, the host beyond the nodes' links
+  tartan lab fault add loss n1 outside 30
+  # also with routers of `tartan lab router add`
+  tartan lab fault add partition n1 r1
+  # several stand at once; `tartan lab status` shows them
+  tartan lab fault add kill n3
+  # one is healed
+  tartan lab fault delete partition n1 n2
+  # all are
+  tartan lab fault clear";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum FaultVerb {
@@ -22,7 +31,13 @@ pub(super) enum FaultVerb {
     #[command(subcommand, after_help = EXAMPLES)]
     Add(FaultKind),
     /// Heal a fault; write it as it was added
-    #[command(subcommand, alias = "remove", after_help = "Example: tartan lab fault rm partition n1 n2")]
+    #[command(
+        subcommand,
+        name = "delete",
+        visible_alias = "rm",
+        alias = "remove",
+        after_help = "Example: tartan lab fault delete partition n1 n2"
+    )]
     Rm(FaultKind),
     #[command(flatten)]
     Kind(FaultKind),

@@ -1,7 +1,6 @@
 //! What `tartan lab` prints: tables for people, JSON with stable names for scripts.
 
 use anyhow::Result;
-use comfy_table::{Table, presets};
 use serde::Serialize;
 use serde_json::json;
 use tartan_model::InterfaceAddress;
@@ -14,9 +13,7 @@ use tartan_netlab::status::{LabRow, LabStatus, NodeRow, PodRow};
 use tartan_objects::label::Labels;
 
 use crate::output;
-
-/// Spaces between two columns.
-const GAP: u16 = 3;
+use crate::table::Layout;
 
 /// How to print.
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +43,7 @@ impl Show {
         self.print(status, || {
             let name = &status.name;
             // The usual lab needs no name.
-            let flag = if name.to_string() == "lab" { String::new() } else { format!(" --name {name}") };
+            let flag = if name.to_string() == "lab" { String::new() } else { format!(" --lab {name}") };
             let third = match status.pods.first() {
                 Some(pod) => format!("exec{flag} {} -- sh", pod.name),
                 None => format!("pod add{flag} web --node n1"),
@@ -144,7 +141,7 @@ impl Show {
     }
 
     fn print(self, json: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
-        output::print(&if self.json { output::json(json)? } else { text() + "\n" })
+        if self.json { output::print(&output::json(json)?) } else { output::print_text(&(text() + "\n")) }
     }
 }
 
@@ -162,7 +159,7 @@ fn tables(status: &LabStatus) -> String {
     let faults = match status.faults.as_slice() {
         [] => String::new(),
         _ => format!(
-            "\n\n{}\n\nheal all faults: tartan lab fault clear --name {}",
+            "\n\n{}\n\nheal all faults: tartan lab fault clear --lab {}",
             table(&["FAULT"], faults),
             status.name
         ),
@@ -184,12 +181,7 @@ fn tables(status: &LabStatus) -> String {
 }
 
 fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header.to_vec()).add_rows(rows);
-    for column in table.column_iter_mut() {
-        column.set_padding((0, GAP));
-    }
-    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+    Layout { header, ..Layout::default() }.render(rows).trim_end().into()
 }
 
 fn listed(items: &[impl ToString]) -> String {

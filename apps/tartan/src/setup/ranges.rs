@@ -5,8 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
+use tartan_kernel::Kernel;
 use tartan_model::{Cidr, Pool};
 
+use crate::output::say;
+use crate::prompt::Prompt;
 use crate::usage::Usage;
 
 /// Refuses pools that overlap the network of an interface: pods there, or the hosts, would not be reached.
@@ -27,6 +30,20 @@ pub(super) fn check(pools: &[Pool]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Warns of pools that overlap a route of this machine, such as that of a company's VPN, and asks on a terminal.
+pub(super) fn confirm_routes(pools: &[Pool], prompt: Prompt) -> Result<()> {
+    let pools: Vec<Cidr> = pools.iter().map(Pool::cidr).collect();
+    // Reading the kernel's state needs rights that a member of the agent's group may not have. The agent warns, too.
+    let routes = Kernel::read_foreign_routes(&pools).unwrap_or_default();
+    let overlap =
+        pools.iter().find_map(|pool| Some((pool, routes.iter().find(|route| route.dst.overlaps(pool))?)));
+    let Some((pool, route)) = overlap else { return Ok(()) };
+    say(format_args!(
+        "warning: range {pool} overlaps this machine's route to {route}; choose another with --pool CIDR"
+    ));
+    prompt.confirm(|| Some(format!("This machine will no longer reach other hosts in {pool}.")))
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {

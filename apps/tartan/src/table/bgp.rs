@@ -16,7 +16,10 @@ impl Rows for BgpPeerRow {
         "ADVERTISED",
         "SINCE",
         "LAST ERROR",
+        "DISCARDED",
     ];
+    const BRIEF: &[&str] = &["NAME", "AS", "STATE", "BFD", "RECEIVED", "ACCEPTED", "SINCE"];
+    const NOTES: &[&str] = &["LAST ERROR"];
     const PLURAL: &str = "BGP peers";
     fn cells(&self) -> Vec<String> {
         vec![
@@ -30,12 +33,15 @@ impl Rows for BgpPeerRow {
             self.advertised.to_string(),
             some(self.since.as_ref()),
             some(self.last_error.as_ref()),
+            self.discarded.to_string(),
         ]
     }
 }
 
 impl Rows for BgpRouteRow {
     const HEADER: &[&str] = &["PREFIX", "NEXT HOP", "PEER", "AS PATH", "COMMUNITIES", "BEST", "REASON"];
+    const BRIEF: &[&str] = &["PREFIX", "BEST", "NEXT HOP", "PEER", "AS PATH"];
+    const NOTES: &[&str] = &["REASON"];
     const PLURAL: &str = "BGP routes";
     fn cells(&self) -> Vec<String> {
         vec![

@@ -4,29 +4,68 @@ use tartan_api::explain::RuleName;
 use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
 use tartan_objects::object::ObjectKind;
 
-use super::{clean, lines, some};
+use super::{Layout, clean, some};
+use crate::output::say;
+use crate::terminal::Terminal;
+
+const GUARDS: Layout<'_> =
+    Layout { header: &["POD", "LINK", "REASON", "PACKETS", "BYTES"], brief: &[], notes: &[] };
+const CONNECTIONS: Layout<'_> = Layout {
+    header: &["FROM", "TO", "PORT", "DIRECTION", "POLICY", "PACKETS", "BYTES", "LAST"],
+    brief: &["FROM", "TO", "PORT", "DIRECTION", "PACKETS", "LAST"],
+    notes: &["POLICY"],
+};
+const REQUESTS: Layout<'_> = Layout {
+    header: &["FROM", "TO", "PORT", "REQUEST", "BY", "COUNT", "LAST"],
+    brief: &["FROM", "TO", "PORT", "COUNT", "LAST"],
+    notes: &["REQUEST", "BY"],
+};
+const TABLES: [Layout<'_>; 3] = [GUARDS, CONNECTIONS, REQUESTS];
+
+fn is_in(table: &Layout<'_>, row: &DeniedRow) -> bool {
+    let own = match &row.connection {
+        None => GUARDS,
+        Some(DeniedConnection { request: None, .. }) => CONNECTIONS,
+        Some(_) => REQUESTS,
+    };
+    own.header == table.header
+}
 
 /// All tables, as far as there are rows.
 pub(crate) fn denied(rows: &[DeniedRow]) -> String {
-    let (policies, guards): (Vec<&DeniedRow>, Vec<&DeniedRow>) =
-        rows.iter().partition(|row| row.connection.is_some());
-    let is_request = |row: &&DeniedRow| row.connection.as_ref().is_some_and(|it| it.request.is_some());
-    let (requests, connections): (Vec<&DeniedRow>, Vec<&DeniedRow>) =
-        policies.into_iter().partition(is_request);
-    let tables = [
-        (["POD", "LINK", "REASON", "PACKETS", "BYTES"].as_slice(), guards),
-        (&["FROM", "TO", "PORT", "DIRECTION", "POLICY", "PACKETS", "BYTES", "LAST"], connections),
-        (&["FROM", "TO", "PORT", "REQUEST", "BY", "COUNT", "LAST"], requests),
-    ];
-    let tables = tables.into_iter().filter(|(_, rows)| !rows.is_empty());
-    let tables: Vec<String> =
-        tables.map(|(header, rows)| lines(header, rows.into_iter().map(cells))).collect();
-    if tables.is_empty() { "no refused packets\n".into() } else { tables.join("\n") }
+    let table = |table: &Layout<'_>| {
+        let mut rows = rows.iter().filter(|row| is_in(table, row)).map(cells).peekable();
+        rows.peek().is_some().then(|| table.render(rows))
+    };
+    let tables: Vec<String> = TABLES.iter().filter_map(table).collect();
+    if tables.is_empty() { "no denied packets\n".into() } else { tables.join("\n") }
 }
 
-/// A row alone.
-pub(crate) fn denied_line(row: &DeniedRow) -> String {
-    format!("{}\n", clean(&cells(row).join("  ")))
+/// The output of `tartan denied --follow`.
+#[derive(Debug, Default)]
+pub(crate) struct DeniedLines {
+    /// The header that the last row belongs to.
+    header: &'static [&'static str],
+}
+
+impl DeniedLines {
+    /// Returns the next rows. On a terminal they are tables. In a pipe each is one line, and its header goes to standard error
+    /// whenever the columns change.
+    pub(crate) fn next(&mut self, rows: &[DeniedRow]) -> String {
+        if Terminal::get().is_some() && !rows.is_empty() {
+            return denied(rows);
+        }
+        let mut text = String::new();
+        for row in rows {
+            if let Some(table) = TABLES.iter().find(|table| is_in(table, row) && table.header != self.header)
+            {
+                self.header = table.header;
+                say(format_args!("{}", table.header.join("  ")));
+            }
+            text += &format!("{}\n", clean(&cells(row).join("  ")));
+        }
+        text
+    }
 }
 
 fn cells(row: &DeniedRow) -> Vec<String> {
@@ -139,7 +178,7 @@ mod tests {
         jobs/batch (10.7.0.2)   shop/web (10.7.0.3)   tcp 8443   -                 NetworkPolicy.projectcalico.org shop/users, by default   7       now
         "#);
         let asked = json!({"method": "GET", "path": "/\u{1b}[2J\n", "host": "shop", "account": null});
-        let line = denied_line(&row("policy", asked));
+        let line = DeniedLines::default().next(&[row("policy", asked)]);
         assert!(line.contains("GET shop/ [2J ") && line.lines().count() == 1, "{line:?}");
     }
 }

@@ -1,17 +1,18 @@
 //! The answer of `tartan explain`.
 
-use tartan_api::explain::{Explain, Explanation, Layer, RuleName, Verdict};
+use tartan_api::explain::{Explain, Explanation, Layer, Party, RuleName, Verdict};
 use tartan_api::verb::{BgpRouteRow, RouteRow};
 
 use super::denied::kind;
-use super::{clean, some, weighted};
+use super::{clean, flowed, some, weighted};
+use crate::terminal::Tone;
 
 /// Why a connection may be or may not, step by step. `unused` is a route that would lead to the server.
 pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&BgpRouteRow>) -> String {
-    let verdict = match (told.verdict, &told.problem) {
-        (Verdict::Allow, None) => "allowed",
-        (Verdict::Allow, Some(_)) => "allowed, but packets are lost",
-        (Verdict::Deny, _) => "denied",
+    let verdict = match told.verdict {
+        Verdict::Allow if told.works() => Tone::Good.paint("allowed"),
+        Verdict::Allow => Tone::Bad.paint("allowed, but packets are lost"),
+        Verdict::Deny => Tone::Bad.paint("denied"),
     };
     let port = match (asked.source_port, asked.icmp) {
         (Some(client), _) => format!(" port {} from port {client}", asked.port),
@@ -20,21 +21,27 @@ pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&B
         (None, None) => String::new(),
     };
     let request = asked.http.as_ref().map_or(String::new(), |request| format!(", {request}"));
-    let mut text = format!(
-        "{verdict}: {} ({}) to {} ({}), {}{port}{request}\n{}\n",
-        asked.source, told.from, asked.destination, told.to, asked.protocol, told.reason
-    );
+    let end = |party: &Party, address| match party {
+        Party::Address(typed) if *typed == address => party.to_string(),
+        _ => format!("{party} ({address})"),
+    };
+    let (client, server) = (end(&asked.source, told.from), end(&asked.destination, told.to));
+    let mut text =
+        format!("{verdict}: {client} to {server}, {}{port}{request}\n{}\n", asked.protocol, told.reason);
     if !told.calls.is_empty() {
         text.push_str(&format!("allowed for these requests only: {}\n", told.calls.join(", ")));
     }
     if told.layer == Some(Layer::Proxy) {
         text.push_str("enforced by the server's proxy\n");
     }
-    text.extend(told.problem.iter().map(|problem| format!("{problem}\n")));
+    text.extend(told.problem.iter().map(|problem| format!("{}\n", clean(problem))));
     for step in &told.steps {
         let http = if step.asks_http { "  asks about requests" } else { "" };
         let rule = rule(&step.rule);
         text.push_str(&format!("  {:<7}  {:<5}  {rule}{http}\n", step.direction, step.verdict));
+        if let Some((index, mismatch)) = step.rule.index.zip(step.mismatch.as_ref()) {
+            text.push_str(&format!("    rule {index} {}\n", clean(mismatch)));
+        }
     }
     let mtu = told.mtu.map_or(String::new(), |mtu| format!(", MTU {mtu}"));
     let encrypted = if told.sealed { "encrypted" } else { "not encrypted" };
@@ -46,8 +53,12 @@ pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&B
     let unused = unused.map(|BgpRouteRow { prefix, peer, reason, .. }| {
         format!("route {prefix} from bgp {peer} is not used: {}", some(reason.as_ref()))
     });
-    text.extend(unused.or_else(|| told.hint.clone()).map(|hint| hint + "\n"));
-    text
+    text.extend(unused.or_else(|| told.hint.clone()).map(|hint| clean(&hint) + "\n"));
+    if let Some(probe) = &told.probe {
+        let tone = if probe.differs { Tone::Bad } else { Tone::Good };
+        text.push_str(&format!("{} {}\n", tone.paint("probe:"), probe.message));
+    }
+    flowed(&text)
 }
 
 /// A learned route in words.

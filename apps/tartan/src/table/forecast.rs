@@ -32,7 +32,10 @@ pub(super) fn connections(plan: &Plan) -> String {
         }
     }
     if !plan.connections.is_empty() {
-        text += &format!("\nliving connections of this node that would end:\n{}", ending(&plan.connections));
+        text += &format!(
+            "\nestablished connections of this node that would be cut:\n{}",
+            ending(&plan.connections)
+        );
     }
     if plan.left_out > 0 {
         text += &format!("\n{} more groups of pods and addresses were not compared\n", plan.left_out);
@@ -119,6 +122,7 @@ pub(crate) fn ending(connections: &[EndingConnection]) -> String {
 
 impl Rows for LintRow {
     const HEADER: &[&str] = &["POLICY", "CODE", "MESSAGE", "WRITTEN"];
+    const NOTES: &[&str] = &["MESSAGE"];
     const PLURAL: &str = "findings";
     fn cells(&self) -> Vec<String> {
         let written = self.rule.source.as_ref().map(|place| format!("{}:{}", place.file, place.line));

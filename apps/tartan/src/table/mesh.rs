@@ -3,10 +3,11 @@
 use tartan_api::mesh::{MeshMemberRow, MeshStatus};
 use tartan_api::verb::MacRow;
 
-use super::{Rows, render, some};
+use super::{Rows, flowed, render, some};
 
 impl Rows for MeshMemberRow {
     const HEADER: &[&str] = &["NODE", "STATE", "SINCE", "ADDRESS", "BLOCKS", "IN USE", "WHAT TO DO"];
+    const NOTES: &[&str] = &["WHAT TO DO"];
     const PLURAL: &str = "nodes";
     fn cells(&self) -> Vec<String> {
         vec![
@@ -32,5 +33,5 @@ impl Rows for MacRow {
 /// The mesh in a line, and its nodes.
 pub(crate) fn mesh(status: &MeshStatus) -> String {
     let MeshStatus { mesh, founder, founded, members } = status;
-    format!("mesh {mesh}, founded by {founder} at {founded}\n{}", render(members))
+    flowed(&format!("mesh {mesh}, founded by {founder} at {founded}\n")) + &render(members)
 }

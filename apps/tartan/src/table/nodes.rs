@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tartan_api::verb::{Status, Uninstalled};
 
-use super::{Rows, lines, some_of, yes};
+use super::{Layout, Rows, some_of, yes};
 
 /// A row for each node.
 pub(crate) fn statuses(nodes: &[(String, Status)], missing: &BTreeMap<String, String>) -> String {
@@ -17,15 +17,21 @@ pub(crate) fn statuses(nodes: &[(String, Status)], missing: &BTreeMap<String, St
             status.endpoints.to_string(),
             status.version.clone(),
             if reasons.is_empty() { "-".into() } else { reasons.join("; ") },
+            status.state.to_string(),
         ]
     };
     let without_answer = |(node, reason): (&String, &String)| {
-        vec![node.clone(), yes(false), "-".into(), "-".into(), "-".into(), reason.clone()]
+        vec![node.clone(), yes(false), "-".into(), "-".into(), "-".into(), reason.clone(), "unknown".into()]
     };
     let mut rows: Vec<Vec<String>> =
         nodes.iter().map(row).chain(missing.iter().map(without_answer)).collect();
     rows.sort();
-    lines(&["NODE", "HEALTHY", "PEERS", "PODS", "AGENT", "REASONS AND WARNINGS"], rows.into_iter())
+    let layout = Layout {
+        header: &["NODE", "HEALTHY", "PEERS", "PODS", "AGENT", "REASONS AND WARNINGS", "STATE"],
+        brief: &["NODE", "STATE", "PEERS", "PODS", "AGENT"],
+        notes: &["REASONS AND WARNINGS"],
+    };
+    layout.render(rows.into_iter())
 }
 
 /// The rows of all nodes, each behind the name of the node that answered.
@@ -34,7 +40,10 @@ pub(crate) fn by_node<T: Rows>(nodes: &[(String, Vec<T>)]) -> String {
     let row = |(node, row): (&String, &T)| [vec![node.clone()], row.cells()].concat();
     let rows = nodes.iter().flat_map(|(node, rows)| rows.iter().map(move |row| (node, row)));
     let rows: Vec<Vec<String>> = rows.map(row).collect();
-    if rows.is_empty() { format!("no {}\n", T::PLURAL) } else { lines(&header, rows.into_iter()) }
+    let brief: Vec<&str> =
+        T::BRIEF.first().map(|_| &"ON NODE").into_iter().chain(T::BRIEF).copied().collect();
+    let layout = Layout { header: &header, brief: &brief, notes: T::NOTES };
+    if rows.is_empty() { format!("no {}\n", T::PLURAL) } else { layout.render(rows.into_iter()) }
 }
 
 /// A part for each node, under its name.

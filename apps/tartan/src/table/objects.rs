@@ -1,12 +1,15 @@
 //! Tables of the objects that people write.
 
+use std::collections::BTreeMap;
+use tartan_api::verb::{ClusterEndpointRow, NodeRow};
+use tartan_objects::calico::CalicoNode;
 use tartan_objects::core_v1::{Namespace, Pod, ServiceAccount};
 use tartan_objects::network::{ClusterNetwork, MtuChoice};
 use tartan_objects::object::{Object, ObjectKind};
 use tartan_objects::policy::{Direction, NetworkPolicy};
 
 use super::fields::{labels, or_none, rules, selector, source};
-use super::{Rows, attachment, list, policies, render, some};
+use super::{Layout, Rows, attachment, label_list, list, policies, render, some, yes};
 
 /// The objects of a kind that `get` found.
 pub(crate) fn objects(kind: ObjectKind, objects: &[Object]) -> String {
@@ -36,8 +39,52 @@ pub(crate) fn objects(kind: ObjectKind, objects: &[Object]) -> String {
     }
 }
 
+/// Returns the table of `tartan get pods`: the Pod objects, and the running pods that have none.
+pub(crate) fn pods_with_objects(objects: &[Object], running: &[ClusterEndpointRow]) -> String {
+    let mut rows: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for object in objects {
+        let Object::Pod(pod) = object else { continue };
+        rows.insert(object.name(), [pod.cells(), vec!["-".into(); 2]].concat());
+    }
+    for ClusterEndpointRow { pod, node, addresses, labels, .. } in running {
+        let without_object = || {
+            [vec![pod.namespace.to_string(), pod.name.to_string(), label_list(labels)], vec!["-".into(); 5]]
+                .concat()
+        };
+        if let [.., on, at] = rows.entry(pod.to_string()).or_insert_with(without_object).as_mut_slice() {
+            (*on, *at) =
+                (node.clone(), if at == "-" { list(addresses) } else { format!("{at},{}", list(addresses)) });
+        }
+    }
+    let header = [Pod::HEADER, &["NODE", "ADDRESSES"]].concat();
+    let layout =
+        Layout { header: &header, brief: &["NAMESPACE", "NAME", "NODE", "ADDRESSES", "LABELS"], notes: &[] };
+    if rows.is_empty() { "no Pods\n".into() } else { layout.render(rows.into_values()) }
+}
+
+/// Returns the table of `tartan get nodes`: the Node objects, and the nodes of the cluster that have none.
+pub(crate) fn nodes_with_objects(objects: &[Object], nodes: &[NodeRow]) -> String {
+    let mut rows: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for object in objects {
+        let Object::Node(node) = object else { continue };
+        rows.insert(object.name(), [node.cells(), vec!["-".into(); 2]].concat());
+    }
+    for NodeRow { name, labels, state, addresses, .. } in nodes {
+        let without_object = || [vec![name.to_string(), label_list(labels)], vec!["-".into(); 5]].concat();
+        if let [.., health, at] = rows.entry(name.to_string()).or_insert_with(without_object).as_mut_slice() {
+            (*health, *at) = (state.to_string(), list(addresses));
+        }
+    }
+    let header = [CalicoNode::HEADER, &["STATE", "ADDRESSES"]].concat();
+    let layout =
+        Layout { header: &header, brief: &["NAME", "STATE", "ADDRESSES", "AS", "LABELS"], notes: &[] };
+    if rows.is_empty() { "no Nodes\n".into() } else { layout.render(rows.into_values()) }
+}
+
 impl Rows for ClusterNetwork {
-    const HEADER: &[&str] = &["NAME", "POOLS", "PATHS", "ATTACHMENT", "VNI", "MTU"];
+    const HEADER: &[&str] =
+        &["NAME", "POOLS", "PATHS", "ATTACHMENT", "VNI", "MTU", "PRESET", "POLICY", "ENCRYPTION"];
+    const BRIEF: &[&str] = &["NAME", "PRESET", "POOLS", "PATHS", "POLICY", "ENCRYPTION", "MTU"];
     const PLURAL: &str = "ClusterNetworks";
     fn cells(&self) -> Vec<String> {
         let name = self.metadata.name.to_string();
@@ -52,6 +99,9 @@ impl Rows for ClusterNetwork {
                     MtuChoice::Auto => "auto".into(),
                     MtuChoice::Bytes(mtu) => mtu.to_string(),
                 },
+                format!("{:?}", network.preset).to_lowercase(),
+                yes(network.policy),
+                format!("{:?}", network.encryption).to_lowercase(),
             ],
             Err(error) => vec![name, format!("cannot be served: {error}")],
         }

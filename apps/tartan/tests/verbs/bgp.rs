@@ -10,11 +10,11 @@ use crate::harness::{Agent, run};
 
 #[test]
 fn bgp_peers_as_a_table() {
-    insta::assert_snapshot!(Agent::new().tartan(&["bgp", "peers"]).stdout, @r#"
-        NAME          ADDRESS       AS      STATE         BFD   RECEIVED   ACCEPTED   ADVERTISED   SINCE                  LAST ERROR
-        n2            192.0.2.2     64512   Established   Up    2          2          1            2026-11-23T23:00:00Z   -
-        192.0.2.254   192.0.2.254   65000   Active        -     0          0          0            -                      it does not answer
-        "#);
+    insta::assert_snapshot!(Agent::new().tartan(&["bgp", "peers"]).stdout, @r"
+        NAME          ADDRESS       AS      STATE         BFD   RECEIVED   ACCEPTED   ADVERTISED   SINCE                  LAST ERROR           DISCARDED
+        n2            192.0.2.2     64512   Established   Up    2          2          1            2026-11-23T23:00:00Z   -                    0
+        192.0.2.254   192.0.2.254   65000   Active        -     0          0          0            -                      it does not answer   0
+        ");
 }
 
 #[test]

@@ -10,16 +10,16 @@ fn a_node_that_is_well_is_shown_with_what_was_looked_at() {
     let ran = Agent::new().tartan(&["check"]);
     assert_eq!(ran.code, 1, "a network has no block: {}", ran.stdout);
     insta::assert_snapshot!(ran.stdout, @r"
-    CHECK             OK    DETAIL
-    agent             yes   0.1.0, since 2026-11-23T22:59:32Z
-    store             yes   sqlite, connected
-    uplink            yes   eth0, MTU 1500
-    network default   yes   blocks 10.244.1.0/24
-    network blue      no    no block held
-    peers             yes   1 of 2 up
-    warning           yes   peer n3: no answer through vxlan
-    health            yes   everything wanted is in the kernel
-    ");
+        CHECK             OK    DETAIL
+        agent             yes   0.1.0, since 2026-11-23T22:59:32Z
+        store             yes   sqlite, connected
+        uplink            yes   eth0, MTU 1500
+        network default   yes   blocks 10.244.1.0/24
+        network blue      no    no block held
+        peers             yes   1 of 2 up
+        warning           -     peer n3: no answer through vxlan
+        health            yes   everything wanted is in the kernel
+        ");
 }
 
 #[test]
@@ -28,10 +28,10 @@ fn ways_are_shown_with_their_round_trips_and_one_that_fails_is_exit_code_1() {
     let all = agent.tartan(&["check", "connectivity"]);
     assert_eq!(all.code, 1);
     insta::assert_snapshot!(all.stdout, @r"
-    NODE   NETWORK   PATH    FROM         TO           SMALL     MTU    FULL      OK    REASON
-    n2     default   vxlan   10.244.1.0   10.244.2.0   0.25 ms   1450   0.50 ms   yes   -
-    n3     default   vxlan   10.244.1.0   10.244.2.0   0.25 ms   1450   -         no    large packets are lost: 1450 bytes get no answer, small ones do
-    ");
+        NODE   NETWORK   PATH    FROM         TO           SMALL     MTU    FULL      OK    REASON                                                            LOSS   PATH MTU
+        n2     default   vxlan   10.244.1.0   10.244.2.0   0.25 ms   1450   0.50 ms   yes   -                                                                 -      -
+        n3     default   vxlan   10.244.1.0   10.244.2.0   0.25 ms   1450   -         no    large packets are lost: 1450 bytes get no answer, small ones do   -      -
+        ");
     let one = agent.tartan(&["check", "connectivity", "n2", "-o", "json"]);
     assert_eq!(one.code, 0, "{}", one.stderr);
     let rows: serde_json::Value = serde_json::from_str(&one.stdout).unwrap();
@@ -48,7 +48,9 @@ fn a_bundle_is_for_its_owner_and_never_written_over() {
     let words = ["bundle", file.to_str().unwrap(), "--config", "/nowhere.toml"];
     let ran = crate::harness::tartan(&words);
     assert_eq!(ran.code, 0, "{}", ran.stderr);
-    assert!(ran.stdout.contains("tartand.toml.missing"), "{}", ran.stdout);
+    assert_eq!(ran.stdout.lines().count(), 1, "{}", ran.stdout);
+    let listing = std::process::Command::new("tar").arg("tzf").arg(&file).output().unwrap().stdout;
+    assert!(String::from_utf8(listing).unwrap().contains("tartand.toml.missing"));
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let again = crate::harness::tartan(&words);
     assert!(again.code == 1 && again.stderr.contains("name another file"), "{}", again.stderr);

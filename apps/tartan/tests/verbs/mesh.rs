@@ -80,7 +80,7 @@ fn nothing_changes_until_every_peer_is_ready() {
     };
     assert_eq!(codes(&agent), [json!(["n3", "NextPasswordMissing"]), json!(["n4", "NoAnswer"])]);
     assert_eq!(lines(&agent), ["old", "new"]);
-    let note = "# The second line is the previous password: `tartan mesh rotate` removes it.";
+    let note = "# The second line is the previous password: `tartan encryption rotate` removes it.";
     agent.write("password", format!("new\nold\n{note}\n"));
     assert_eq!(codes(&agent), [json!(["n2", "PreviousPasswordInUse"]), json!(["n4", "NoAnswer"])]);
     assert_eq!(lines(&agent), ["new", "old", note]);

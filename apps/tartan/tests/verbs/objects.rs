@@ -37,9 +37,10 @@ fn what_policies_are_made_of_has_tables() {
     pods   0              2              -
     ");
     insta::assert_snapshot!(shown(&["get", "node"]), @r"
-    NAME   LABELS    AS      REFLECTS FOR   FROM
-    n1     rack=r1   64520   244.0.0.1      -
-    ");
+        NAME             LABELS    AS      REFLECTS FOR   FROM   STATE     ADDRESSES
+        n1               rack=r1   64520   244.0.0.1      -      unknown   192.0.2.1/24,fd00::1/64
+        node-2.example   -         -       -              -      unknown   192.0.2.2/24
+        ");
     insta::assert_snapshot!(shown(&["get", "ippool"]), @r"
     NAME    CIDR          NODES          NAMESPACES   TUNNEL            NAT   FROM
     rack1   10.7.0.0/16   rack == 'r1'   all          between subnets   yes   -

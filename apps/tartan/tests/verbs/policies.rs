@@ -43,19 +43,21 @@ fn a_plan_tells_what_becomes_of_connections() {
     let agent = Agent::new();
     agent.write("policy.yaml", POLICY);
     let ran = agent.tartan(&["plan", "-f", "policy.yaml"]);
-    insta::assert_snapshot!(ran.stdout, @r#"
-        nothing to change in this node's kernel
+    insta::assert_snapshot!(ran.stdout, @r"
+        note: the agent is of an older release, and does not forecast outages
 
         connections that would be denied:
         FROM        TO                  PORTS   BY
         ops/probe   shop/db, shop/web   all     NetworkPolicy shop/closed, by default
 
-        living connections of this node that would end:
+        established connections of this node that would be cut:
         FROM                                TO                     PORT       DIRECTION   BY
         ops/probe (10.244.1.2) port 40112   shop/db (10.244.1.3)   tcp 5432   ingress     GlobalNetworkPolicy closed, rule 0
 
         3 more groups of pods and addresses were not compared
-        "#);
+
+        nothing to change in this node's kernel
+        ");
     assert_eq!(ran.code, 0);
     assert_eq!(agent.tartan(&["plan", "-f", "policy.yaml", "--check"]).code, 1);
     agent.write("network.yaml", network("default"));
@@ -90,7 +92,7 @@ fn folders_are_compared_without_an_agent() {
     assert!(!plan.to_string().contains("exporter"), "it is on its node's network: {plan}");
     assert_eq!(agent.tartan(&["plan", "--from", "main", "--to", "branch", "--check"]).code, 1);
     let same = agent.tartan(&["plan", "--from", "main", "--to", "main", "--check"]);
-    assert_eq!((same.code, same.stdout.as_str()), (0, "no connection would be judged otherwise\n"));
+    assert_eq!((same.code, same.stdout.as_str()), (0, "no verdict would change\n"));
     assert_eq!(agent.asked(), Vec::<Value>::new());
 }
 

@@ -50,8 +50,8 @@ impl Absentees {
     pub(super) fn conclude(self, mut late: Vec<String>) -> Result<Vec<NodeName>, Failure> {
         let Absentees { names, targets } = self;
         let rows = if targets.is_empty() { Vec::new() } else { health::check(targets)? };
-        let answering = rows.into_iter().filter(|row| row.small_ms.is_some() || row.full_ms.is_some());
-        let answering: BTreeSet<NodeName> = answering.map(|row| row.node).collect();
+        let answering = rows.into_iter().filter(|row| row.small.is_some() || row.full.is_some());
+        let answering: BTreeSet<NodeName> = answering.map(|row| row.whose).collect();
         if late.is_empty() && answering.is_empty() {
             return Ok(names);
         }
@@ -82,5 +82,6 @@ fn underlay_target(world: &World, peer: &Node, family: Family) -> Option<ProbeTa
         remote: peer.address(family).filter(|_| peer.public_address(family).is_none())?,
         full: own.mtu,
         device: None,
+        underlay: None,
     })
 }

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use std::collections::BTreeSet;
 
 use tartan_api::rpc::Failure;
-use tartan_api::verb::{EndingConnection, GraphEdge, LintRow, Plan};
+use tartan_api::verb::{ConditionRow, EndingConnection, GraphEdge, LintRow, Plan};
 use tartan_dataplane::Connection;
 use tartan_decide::{Forecast, Update, World, query};
 use tartan_kernel::trim_heap;
 use tartan_objects::object::Object;
 
-use crate::api::SocketApi;
+use crate::api::{SocketApi, outages};
 use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::query::View;
@@ -26,16 +26,28 @@ impl SocketApi {
         if objects.is_empty() {
             return self.answer(Needs::PLAN, move |view| view.plan(&objects));
         }
-        let needs = Needs::PLAN.and(Needs::CONNECTIONS);
-        let (plan, after, (before, connections)) = self.answer(needs, move |view| {
-            let (plan, after) = view.assume(&objects)?;
-            Ok((plan, Box::new(after), lent(view)))
+        let (needs, members) = (Needs::PLAN.and(Needs::CONNECTIONS), self.cluster.members());
+        let (plan, assumed, (before, connections)) = self.answer(needs, move |view| {
+            let assumed = view.assume(&objects, members.as_ref())?;
+            Ok((view.steps_to(&assumed.after), assumed, lent(view)))
         })?;
-        let forecast = Forecast::new(&before, &after, &connections);
-        drop((before, after));
+        let forecast = Forecast::new(&before, &assumed.after, &connections);
+        let (outages, changes) = (outages::of(&assumed), assumed.changes.clone());
+        drop((before, assumed));
         trim_heap();
         let Forecast { verdicts, connections, skipped_groups: left_out } = forecast;
-        Ok(Plan { verdicts, connections, left_out, ..plan })
+        Ok(Plan { verdicts, connections, left_out, changes, outages, ..plan })
+    }
+
+    /// Returns the traffic that these objects would cut although policies allow it.
+    pub(super) fn outages(&self, objects: Vec<Object>) -> Result<Vec<ConditionRow>, Failure> {
+        let members = self.cluster.members();
+        let assumed = self.answer(Needs::NOTHING, move |view| view.assume(&objects, members.as_ref()))?;
+        // A change that is refused cuts nothing.
+        let outages = if assumed.refusal.is_some() { Vec::new() } else { outages::of(&assumed) };
+        drop(assumed);
+        trim_heap();
+        Ok(outages)
     }
 
     /// Rules that do not do what they seem to.

@@ -7,7 +7,9 @@ mod gauges;
 mod http;
 mod mesh_gauges;
 mod observer;
+mod outages;
 mod sleeve_gauges;
+mod test_packet;
 
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -25,8 +27,6 @@ use tartan_api::rpc::{Answer, Failure, FailureCode, Leave, Request};
 use tartan_api::verb::{Action, Applied, Left};
 use tartan_decide::query;
 use tartan_model::{NodeName, Runtime};
-use tartan_objects::calico::IpPool;
-use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_rpc::{Client, Handler};
 
@@ -34,6 +34,7 @@ pub use http::HttpApi;
 pub use observer::show_health;
 
 use crate::api::confirmation::Absentees;
+use crate::api::test_packet::TestPacket;
 use crate::cluster::{
     ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, Unconfirmed,
 };
@@ -44,7 +45,7 @@ use crate::health;
 use crate::kernel::Needs;
 use crate::metrics::Metrics;
 use crate::pods::PodRequest;
-use crate::query::View;
+use crate::query::{ClusterHealth, NetworkProposal, View};
 use crate::reply::{Reply, failure};
 use crate::state::{is_about_networks, is_current};
 
@@ -91,11 +92,15 @@ impl SocketApi {
             Request::Check(check) => self.pod(|reply| PodRequest::Check { check, netns, reply }),
             Request::Ready { network } => self.ask(Needs::NOTHING, move |view| view.admits(&network)),
             Request::Status => self.ask_with_members(Needs::STATUS, |view, members| Ok(view.status(members))),
-            Request::Nodes => self.ask_with_members(Needs::NOTHING, |view, members| Ok(view.nodes(members))),
+            Request::Nodes => self.ask_with_members(Needs::EXPLAIN, |view, members| Ok(view.nodes(members))),
             Request::Peers => self.peers(),
             Request::Endpoints => self.ask(Needs::DENIALS, |view| view.endpoints()),
+            Request::AllEndpoints => {
+                self.ask(Needs::NOTHING, |view| Ok(query::report_all_endpoints(view.state.world())))
+            }
             Request::Denied => self.ask(Needs::DENIALS.and(Needs::READINESS), |view| view.denied()),
             Request::Explain(asked) => Ok(ok(&self.explain(asked)?)),
+            Request::ExplainWithProbe(asked) => Ok(ok(&self.explain_with_probe(&asked)?)),
             Request::Ipam => self.ask(Needs::NOTHING, |view| Ok(view.ipam())),
             Request::Routes => self.ask(Needs::NOTHING, |view| Ok(view.routes())),
             Request::BgpPeers => self.ask(Needs::NOTHING, |view| Ok(view.bgp_peers())),
@@ -117,6 +122,10 @@ impl SocketApi {
                 objects.iter_mut().for_each(|object| drop(self.complete(object)));
                 Ok(ok(&self.plan(objects)?))
             }
+            Request::Outages { mut objects } => {
+                objects.iter_mut().for_each(|object| drop(self.complete(object)));
+                Ok(ok(&self.outages(objects)?))
+            }
             Request::Unmatched { objects } => Ok(ok(&self.unmatched(objects)?)),
             Request::GroupsLeftOut => Ok(ok(&self.groups_left_out()?)),
             Request::Lint => Ok(ok(&self.lint()?)),
@@ -124,8 +133,9 @@ impl SocketApi {
             Request::Staged => Ok(ok(&self.staged()?)),
             Request::Probe { peers } => {
                 let targets =
-                    self.answer(Needs::NOTHING, move |view| health::targets(view.state.world(), &peers))?;
-                Ok(ok(&health::check(targets)?))
+                    self.answer(Needs::PROBES, move |view| health::targets(view.state.world(), &peers))?;
+                let results = health::check(targets)?;
+                self.ask_with_members(Needs::STATUS, |view, members| Ok(view.connectivity(results, members)))
             }
             Request::Apply { objects } => Ok(ok(&self.apply(objects)?)),
             Request::Get { kind, name } => Ok(ok(&self.cluster.get(kind, name.as_deref())?)),
@@ -213,34 +223,39 @@ impl SocketApi {
             },
             Party::Node(_) | Party::Pod(_) => (None, None),
         };
-        let explain = move |view: &View<'_>| match &service {
-            Some(targets) => view.explain_service(&asked, targets),
-            None => view.explain(&asked),
+        let explain = move |view: &View<'_>, members: Option<&Members>| match &service {
+            Some(targets) => view.explain_service(&asked, targets, members),
+            None => view.explain(&asked, members),
         };
-        let mut told = self.answer(Needs::NOTHING, explain.clone())?;
-        // Reading the rules and routes of other programs takes too long for each of many questions.
-        if told.problem.is_some() {
-            told = self.answer(Needs::STATUS, explain)?;
+        let first = explain.clone();
+        let mut told = self.answer(Needs::EXPLAIN, move |view| first(view, None))?;
+        // A problem is confirmed with what is too expensive for each of many questions.
+        if told.problem.is_some() || told.hint.is_some() {
+            let members = self.cluster.members();
+            told = self.answer(Needs::STATUS, move |view| explain(view, members.as_ref()))?;
         }
-        let hint = match told.hint.or(hint) {
-            None if told.verdict == Verdict::Allow => self.firewall_hint()?,
-            hint => hint,
-        };
-        Ok(Explanation { hint, ..told })
+        Ok(Explanation { hint: told.hint.or(hint), ..told })
     }
 
-    /// Points to a firewall that drops packets of pods, if one was found and is still there. Probes pass it, as they are not
-    /// forwarded.
-    fn firewall_hint(&self) -> Result<Option<String>, Failure> {
-        let has_one = |view: &View<'_>| Ok(!view.kernel.foreign_rules().is_empty());
-        let is_there = self.answer(Needs::FIREWALL, has_one)? && self.answer(Needs::STATUS, has_one)?;
-        Ok(is_there
-            .then(|| "a firewall of this node drops some packets of pods; see which: tartan status".into()))
+    fn explain_with_probe(&self, asked: &Explain) -> Result<Explanation, Failure> {
+        let explained = self.explain(asked.clone())?;
+        let (packet, client) = (TestPacket::new(asked, &explained)?, explained.from);
+        let place = self.answer(Needs::NOTHING, move |view| view.namespace_of(client))?;
+        let mut explained =
+            Explanation { probe: Some(packet.send(place.as_ref(), &explained)?), ..explained };
+        if explained.verdict == Verdict::Allow && explained.problem.is_none() && !explained.works() {
+            let (members, ends) = (self.cluster.members(), [explained.from, explained.to]);
+            let suspect =
+                move |view: &View<'_>| Ok(ClusterHealth::new(view, members.as_ref()).silent_end(ends));
+            explained.problem = self.answer(Needs::NOTHING, suspect)?;
+            explained.hint = explained.hint.filter(|_| explained.problem.is_none());
+        }
+        Ok(explained)
     }
 
     /// What `tartan peers` shows. If a peer does not answer, a route of another program may be the reason, so these are read.
     fn peers(&self) -> Result<Answer, Failure> {
-        let peers = self.answer(Needs::NOTHING, |view| Ok(view.peers()))?;
+        let peers = self.answer(Needs::PROBES, |view| Ok(view.peers()))?;
         if peers.iter().all(|peer| peer.reason.is_none()) {
             return Ok(ok(&peers));
         }
@@ -269,16 +284,10 @@ impl SocketApi {
     }
 
     fn apply(&self, mut objects: Vec<Object>) -> Result<Vec<Applied>, Failure> {
-        let networks: Vec<Network> = objects.iter().filter_map(resolve).collect::<Result<_, _>>()?;
-        let pools: Vec<IpPool> = objects.iter().filter_map(ip_pool).collect();
-        if !networks.is_empty() || !pools.is_empty() {
+        let proposal = NetworkProposal::new(&objects)?;
+        if !proposal.is_empty() {
             self.answer(Needs::NOTHING, move |view| {
-                match query::conflicts(view.state.world(), &networks, &pools) {
-                    Some((network, conflict)) => {
-                        Err(invalid(format!("ClusterNetwork {network}: {conflict}")))
-                    }
-                    None => Ok(()),
-                }
+                proposal.conflict(view).map(invalid).map_or(Ok(()), Err)
             })?;
         }
         let apply = |object: &mut Object| {
@@ -372,23 +381,11 @@ fn restart() -> Result<(), Failure> {
     kill(Pid::this(), Signal::SIGHUP).map_err(|error| failure(FailureCode::TryAgain, error.to_string()))
 }
 
-/// The network that an object is; None if it is none.
-fn resolve(object: &Object) -> Option<Result<Network, Failure>> {
-    let Object::ClusterNetwork(network) = object else { return None };
-    let wrong = |error| invalid(format!("ClusterNetwork {}: {error}", object.name()));
-    Some(network.resolve().map_err(wrong))
-}
-
 /// What became of an object. Where two groups have a kind of one name, the version says which is meant.
 fn applied(kind: ObjectKind, name: String, action: Action) -> Applied {
     let is_calicos = kind == ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy);
     let api_version = is_calicos.then(|| kind.api_version().to_owned());
     Applied { kind, api_version, name, action }
-}
-
-fn ip_pool(object: &Object) -> Option<IpPool> {
-    let Object::IpPool(pool) = object else { return None };
-    Some(pool.clone())
 }
 
 fn invalid(message: String) -> Failure {

@@ -66,6 +66,10 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Says that there is no such object.
 pub(super) fn not_found(kind: ObjectKind, name: &str) -> Failure {
-    let message = format!("there is no {kind} {name:?}; see those there are: tartan get {kind}");
+    let message = match kind {
+        // `tartan get` also lists pods and nodes that have no object.
+        ObjectKind::Pod | ObjectKind::Node => format!("there is no {kind} object {name:?}"),
+        _ => format!("there is no {kind} {name:?}; list them: tartan get {kind}"),
+    };
     failure(FailureCode::NotFound, message)
 }

@@ -155,7 +155,8 @@ impl ClusterSync {
         };
         let mut stays: Vec<String> = kernel.view().failed_removals().collect();
         if !kernel.is_sweep_complete() {
-            let why = state.last_error().unwrap_or("the kernel could not be read");
+            let why =
+                state.last_error().map_or_else(|| "the kernel could not be read".into(), |(error, _)| error);
             stays.push(format!("more may be left: {why}"));
         }
         for stays in &stays {

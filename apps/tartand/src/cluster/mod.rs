@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tartan_decide::{Decision, Loan, Scope, Update};
-use tartan_model::{AttachmentKey, Family, NetworkName, Node};
+use tartan_model::{AttachmentKey, Family, HealthSummary, NetworkName, Node};
 
 pub(crate) use admission::Admission;
 pub use admission::{Proposal, Refusal, Revision, Verdict};
@@ -55,6 +55,8 @@ pub struct ClusterSync {
     /// What the cluster has lost and is known from memory only, in words, and since when.
     remembered: Option<(String, Instant)>,
     node: Published<Node>,
+    /// The health to publish. Until there is one, what an earlier agent published stays.
+    health: Option<Box<HealthSummary>>,
     endpoints: BTreeMap<AttachmentKey, Published<tartan_objects::endpoint::PublishedEndpoint>>,
     /// Claims that were not answered: one for each network and family.
     claiming: BTreeSet<(NetworkName, Family)>,
@@ -79,6 +81,7 @@ impl ClusterSync {
             unreadable: Vec::new(),
             remembered: None,
             node: Published::default(),
+            health: None,
             endpoints: BTreeMap::new(),
             claiming: BTreeSet::new(),
             borrowing: BTreeMap::new(),
@@ -170,7 +173,10 @@ impl ClusterSync {
     fn observe(&mut self, update: &Update, state: &NodeState) {
         let this = state.world().local.id();
         match update {
-            Update::Node(id, node) if *id == this => self.node.observe(node.clone()),
+            Update::Node(id, node) if *id == this => {
+                self.node.observe(node.clone());
+                self.republish_node();
+            }
             Update::Endpoint(id, key, endpoint) if *id == this => {
                 self.endpoints.entry(key.clone()).or_default().observe(endpoint.clone());
             }
@@ -192,7 +198,7 @@ impl ClusterSync {
     /// Notes what a decision wants the cluster to have.
     pub(crate) fn set_desired(&mut self, scope: &Scope, decision: &mut Decision, state: &mut NodeState) {
         if let Some(node) = decision.publish.take() {
-            self.node.set_desired(Some(node));
+            self.publish_node(node);
         }
         // Before the initial sync the store may have records of interfaces whose network is not known yet.
         if let Scope::Endpoint(key) = scope
@@ -213,6 +219,23 @@ impl ClusterSync {
             self.backend.send(ClusterCommand::ReleaseBlock(network, block));
         }
         self.borrow(scope, std::mem::take(&mut decision.loans));
+    }
+
+    /// Publishes this node's health with the next reconciliation, unless the cluster has it already.
+    pub(crate) fn set_health(&mut self, health: HealthSummary) {
+        self.health = Some(Box::new(health));
+        self.republish_node();
+    }
+
+    fn republish_node(&mut self) {
+        if let Some(node) = self.node.desired().cloned() {
+            self.publish_node(node);
+        }
+    }
+
+    fn publish_node(&mut self, node: Node) {
+        let health = self.health.clone().or_else(|| self.node.observed()?.health.clone());
+        self.node.set_desired(Some(Node { health, ..node }));
     }
 
     /// Asks once for each address of another node that a scope wants.

@@ -24,6 +24,16 @@ impl<T: Clone + PartialEq> Published<T> {
         self.desired = Some(value);
     }
 
+    /// Returns what the cluster has.
+    pub(super) fn observed(&self) -> Option<&T> {
+        self.observed.as_ref()
+    }
+
+    /// Returns what the cluster should have.
+    pub(super) fn desired(&self) -> Option<&T> {
+        self.desired.as_ref()?.as_ref()
+    }
+
     /// The cluster reports what it has. What is under way is sent again if this is not it: that costs one comparison where it
     /// does arrive, and otherwise this node might never be published again.
     pub(super) fn observe(&mut self, value: Option<T>) {

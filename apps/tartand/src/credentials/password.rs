@@ -53,6 +53,19 @@ impl Passwords {
     }
 }
 
+fn how_to_create(path: &Path) -> String {
+    // The kubelet sets this in every pod.
+    if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+        return "create the Secret: tartan encryption password ./password; kubectl --namespace tartan-system create secret \
+                generic encryption --from-file=./password"
+            .into();
+    }
+    format!(
+        "copy it from another node, or create the first one: tartan encryption password {}",
+        path.display()
+    )
+}
+
 fn read(path: &Path) -> Result<PasswordFile, String> {
     // Enough to see that the file is too long.
     let longest = PasswordFile::MAX + 1;
@@ -60,7 +73,7 @@ fn read(path: &Path) -> Result<PasswordFile, String> {
     let read: io::Result<usize> =
         File::open(path).and_then(|file| file.take(longest as u64).read_to_end(&mut text));
     read.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => "there is no such file; make one: tartan mesh password".into(),
+        ErrorKind::NotFound => format!("there is no such file; {}", how_to_create(path)),
         _ => error.to_string(),
     })?;
     if text.len() == longest {
@@ -82,7 +95,9 @@ mod tests {
         let mut passwords = Passwords::new(path.clone());
         passwords.read();
         assert_eq!(passwords.known(), None);
-        assert!(passwords.failure().unwrap().ends_with("make one: tartan mesh password"));
+        assert!(
+            passwords.failure().unwrap().ends_with(&format!("tartan encryption password {}", path.display()))
+        );
         fs::write(&path, "old\nnew\n").unwrap();
         passwords.read();
         let both = PasswordFile::parse(b"old\nnew").unwrap();

@@ -7,10 +7,10 @@ use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::CheckRow;
 use tartan_decide::{Scope, World, query};
 use tartan_kernel::EchoSockets;
-use tartan_model::NodeName;
-use tartan_probe::{CheckResult, ConnectivityCheck, EchoKind, Moment, ProbeTarget, Reply, decode};
+use tartan_model::{NodeId, NodeName};
+use tartan_probe::{CheckResult, ConnectivityCheck, ProbeTarget};
 
-use crate::health::{millis, send};
+use crate::health::{millis, replies, send, words};
 use crate::node::random_u64;
 use crate::reply::failure;
 
@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) fn targets(world: &World, peers: &[NodeName]) -> Result<Vec<(NodeName, ProbeTarget)>, Failure> {
     let is_known = |name: &&NodeName| world.peers.iter().any(|peer| peer.name == **name);
     if let Some(unknown) = peers.iter().find(|name| !is_known(name)) {
-        let message = format!("there is no other node {unknown}; see those there are: tartan nodes");
+        let message = format!("there is no other node {unknown}; list them: tartan nodes");
         return Err(failure(FailureCode::NotFound, message));
     }
     let mut targets = Vec::new();
@@ -35,7 +35,7 @@ pub(crate) fn targets(world: &World, peers: &[NodeName]) -> Result<Vec<(NodeName
 }
 
 /// Probes these paths, and waits for the answers.
-pub(crate) fn check(targets: Vec<(NodeName, ProbeTarget)>) -> Result<Vec<CheckRow>, Failure> {
+pub(crate) fn check(targets: Vec<(NodeName, ProbeTarget)>) -> Result<Vec<CheckResult<NodeName>>, Failure> {
     let id = u16::try_from(random_u64() & 0xffff).unwrap_or(0);
     let sockets = EchoSockets::open(id).map_err(|error| {
         failure(FailureCode::Kernel, format!("cannot probe: {error}; tartand needs CAP_NET_RAW"))
@@ -45,17 +45,20 @@ pub(crate) fn check(targets: Vec<(NodeName, ProbeTarget)>) -> Result<Vec<CheckRo
     while !check.is_done() && start.elapsed() < PATIENCE {
         for probe in check.tick(start.elapsed(), &mut random_u64) {
             // One that cannot be sent gets no answer.
+            check.sent(&probe, start.elapsed());
             let _ = send(&sockets, &probe, id);
         }
         wait_for_answers(&mut check, &sockets, start);
     }
-    Ok(check.into_rows().into_iter().map(row).collect())
+    Ok(check.into_rows())
 }
 
 /// Takes answers until the next probes are due.
 fn wait_for_answers(check: &mut ConnectivityCheck<NodeName>, sockets: &EchoSockets, start: Instant) {
-    let due = check.due(start.elapsed());
+    let mut due = Duration::MAX;
     loop {
+        // An answer may call for the next probes.
+        due = due.min(check.due(start.elapsed()));
         let left = due.saturating_sub(start.elapsed());
         if left.is_zero() || check.is_done() {
             return;
@@ -63,24 +66,34 @@ fn wait_for_answers(check: &mut ConnectivityCheck<NodeName>, sockets: &EchoSocke
         let mut fds: Vec<PollFd<'_>> = sockets.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         // An interrupted wait looks once too often, which is harmless.
         let _ = poll(&mut fds, PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX));
-        let now: Moment = start.elapsed();
-        for (family, heard) in sockets.replies() {
-            if let Some(echo) = decode(family, &heard.message).filter(|echo| echo.kind == EchoKind::Reply) {
-                check.answered(Reply { from: heard.from, nonce: echo.nonce }, now);
-            }
-        }
+        replies(sockets, start).for_each(|(reply, at)| check.answered(reply, at));
     }
 }
 
-fn row(found: CheckResult<NodeName>) -> CheckRow {
-    let CheckResult { whose, target, small, full, asked } = found;
-    let mtu = target.full;
+/// Returns the row of a measured path.
+pub(crate) fn row(world: &World, peer: Option<&NodeId>, found: CheckResult<NodeName>) -> CheckRow {
+    let is_lossy = found.is_lossy();
+    let CheckResult { whose, target, small, full, sent, lost, path_mtu, host_answers } = found;
+    let loss = (sent > 0).then(|| f64::from(lost) / f64::from(sent));
+    let silence = || {
+        let carrier = peer.and_then(|peer| words::carrier(world, peer, &target.network, target.path));
+        format!(
+            "no answer {}{}",
+            words::way(target.path),
+            words::cause_of_silence(target.path, carrier, host_answers)
+        )
+    };
     let reason = match (small, full) {
-        (Some(_), Some(_)) => None,
-        (Some(_), None) => Some(format!("large packets are lost: {mtu} bytes get no answer, small ones do")),
+        (Some(_), None) => Some(format!(
+            "large packets are lost: {}",
+            words::narrow_link(world, &target.network, target.full, path_mtu)
+        )),
+        (Some(_), Some(_)) => {
+            is_lossy.then(|| format!("{lost} of {sent} probes are lost; check the links between the nodes"))
+        }
         (None, Some(_)) => Some("small packets are lost, large ones get an answer".into()),
-        (None, None) if asked => Some("no answer".into()),
-        (None, None) => Some("not asked: there are too many; name some".into()),
+        (None, None) if sent > 0 => Some(silence()),
+        (None, None) => Some("not probed: there are too many nodes; name some".into()),
     };
     CheckRow {
         node: whose,
@@ -88,9 +101,11 @@ fn row(found: CheckResult<NodeName>) -> CheckRow {
         path: target.path,
         local: target.local,
         remote: target.remote,
-        mtu,
+        mtu: target.full,
         small_ms: small.map(millis),
         full_ms: full.map(millis),
+        loss,
+        path_mtu,
         ok: reason.is_none(),
         reason,
     }

@@ -3,6 +3,7 @@
 mod connectivity;
 mod peer_log;
 mod peer_paths;
+mod publisher;
 mod unreachable;
 mod words;
 
@@ -19,11 +20,12 @@ use tartan_probe::{
 };
 use tracing::{debug, warn};
 
-pub(crate) use connectivity::{check, targets};
+pub(crate) use connectivity::{check, row, targets};
 use peer_log::PeerLog;
 use peer_paths::PeerPaths;
+pub(crate) use publisher::HealthPublisher;
 use unreachable::Unreachable;
-pub(crate) use words::millis;
+pub(crate) use words::{describe, millis};
 
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::node::random_u64;
@@ -97,7 +99,7 @@ impl Prober {
     ) -> Vec<Duration> {
         let moment = self.moment(now);
         // First, so that what came while the loop was busy does not count as lost.
-        self.receive_answers(moment);
+        self.receive_answers();
         if self.sockets.is_some() && self.engine.due().is_some_and(|due| due <= moment) {
             self.receive_requests(moment);
             self.note_traffic(state.world(), kernel, moment);
@@ -162,12 +164,10 @@ impl Prober {
         }
     }
 
-    fn receive_answers(&mut self, now: Moment) {
+    fn receive_answers(&mut self) {
         let Some(sockets) = &self.sockets else { return };
-        for (family, heard) in sockets.replies() {
-            if let Some(Echo { kind: EchoKind::Reply, nonce, .. }) = decode(family, &heard.message) {
-                self.engine.answered(Reply { from: heard.from, nonce }, now);
-            }
+        for (reply, at) in replies(sockets, self.start) {
+            self.engine.answered(reply, at);
         }
     }
 
@@ -175,13 +175,19 @@ impl Prober {
         let Some(sockets) = &self.sockets else { return };
         for (family, heard) in sockets.requests() {
             if let Some(echo) = decode(family, &heard.message) {
-                self.engine.heard(heard.from, echo.lossy, now);
+                self.engine.heard(heard.from, &echo, now);
             }
         }
     }
 
-    fn send(&self, probe: &Probe) {
+    /// Makes the next probes full-sized, because a user is looking at their results.
+    pub(crate) fn verify_soon(&mut self, now: Instant) {
+        self.engine.verify_soon(self.moment(now));
+    }
+
+    fn send(&mut self, probe: &Probe) {
         let Some(sockets) = &self.sockets else { return };
+        self.engine.sent(probe, self.start.elapsed());
         // A probe that cannot be sent is lost like one that gets lost on the way.
         if let Err(error) = send(sockets, probe, self.id) {
             debug!("cannot send a probe to {}: {error}", probe.remote);
@@ -192,6 +198,9 @@ impl Prober {
     fn note_traffic(&mut self, world: &World, kernel: &mut KernelSync<impl NodeKernel>, now: Moment) {
         if !self.engine.is_round_due(now) {
             return;
+        }
+        if let Some(uplink) = world.local.uplink().filter(|_| self.engine.has_direct_paths()) {
+            self.engine.uplink_sent(kernel.kernel().sent_packets(std::slice::from_ref(&uplink.name)), now);
         }
         let devices = query::tunnel_devices(world);
         let sent = kernel.kernel().sent_packets(&devices);
@@ -221,9 +230,17 @@ impl Prober {
                 debug!("peer {name}: {} answers", words::family_word(target.family));
             }
             Health::Unknown => {}
-            _ => self.health_log.note_health(name, target, moment, now),
+            _ => self.health_log.note_health(name, target, describe(world, peer, target, moment), now),
         }
     }
+}
+
+/// Returns the replies that have come, each with the time since `start` at which the kernel received it.
+fn replies(sockets: &EchoSockets, start: Instant) -> impl Iterator<Item = (Reply, Moment)> {
+    sockets.replies().into_iter().filter_map(move |(family, heard)| {
+        let Echo { kind: EchoKind::Reply, nonce, .. } = decode(family, &heard.message)? else { return None };
+        Some((Reply { from: heard.from, nonce }, heard.received.saturating_duration_since(start)))
+    })
 }
 
 /// Sends a probe by the path that it is to test.

@@ -5,10 +5,10 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use tartan_model::{Family, Names, Path, PathFault};
-use tartan_probe::{Health, Moment, TargetReport};
+use tartan_probe::{Health, TargetReport};
 use tracing::{info, warn};
 
-use crate::health::words::{describe, family_word};
+use crate::health::words::family_word;
 
 /// For how long changes are gathered after some were logged. Of many peers only a few are probed each second.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -47,10 +47,10 @@ impl PeerLog {
     }
 
     /// Notes that a peer answers again, or what is wrong with the path to it.
-    pub(super) fn note_health(&mut self, peer: String, target: &TargetReport, moment: Moment, now: Instant) {
+    pub(super) fn note_health(&mut self, peer: String, target: &TargetReport, problem: String, now: Instant) {
         let (change, text) = match target.health {
             Health::Works => (PeerChange::Answers, "answers again".to_owned()),
-            health => (PeerChange::Lost(health, target.path), describe(target, moment)),
+            health => (PeerChange::Lost(health, target.path), problem),
         };
         self.note((peer, Some(target.family)), change, text, now);
     }
@@ -67,6 +67,7 @@ impl PeerLog {
             None => String::new(),
             Some(PathFault::NoAnswer) => format!(", as there is no answer through {before}"),
             Some(PathFault::LargePacketsLost) => format!(", as {before} loses large ones"),
+            Some(PathFault::Loss(percent)) => format!(", as {before} loses {percent}% of the probes"),
             Some(PathFault::NoAnswerForPeer) => {
                 format!(", as the other node asks for it: it gets no answer through {before}")
             }

@@ -1,89 +1,139 @@
 //! What probes tell, in words.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::PeerHealth;
-use tartan_decide::ProbeSummary;
-use tartan_model::{Family, NetworkName, NodeId, Path, SleeveEnd};
+use tartan_decide::{Carrier, ProbeSummary, World, query};
+use tartan_model::{Family, Mtu, NetworkName, NodeId, Path};
 use tartan_probe::{Health, Moment, TargetReport};
 
 use crate::health::Prober;
 use crate::state::time_of;
 
 impl Prober {
-    /// What probes tell of a peer.
-    pub(crate) fn probed(&self, peer: &NodeId, now: Moment) -> ProbeSummary {
-        let rtt = self.engine().report(peer).filter_map(|target| target.rtt).max();
+    /// Returns what probes show about a peer: the worst of its networks and families.
+    pub(crate) fn probed(&self, world: &World, peer: &NodeId, now: Moment) -> ProbeSummary {
+        let measured = || self.engine().report(peer).filter(|target| target.health != Health::Unknown);
         ProbeSummary {
             health: word(self.engine().health(peer)),
-            rtt_ms: rtt.map(millis),
-            reason: self.path_errors(peer, now),
+            rtt_ms: measured().filter_map(|target| target.rtt).max().map(millis),
+            loss: measured().map(|target| target.loss).max().map(|percent| f64::from(percent) / 100.0),
+            path_mtu: measured().map(|target| target.path_mtu).min().flatten(),
+            reason: self.path_errors(world, peer, now),
         }
     }
 
-    /// What is wrong with the path to a peer for packets of a network and family.
-    pub(crate) fn path_error(
+    /// Returns the state of the path to a peer for one network and family.
+    pub(crate) fn target(
         &self,
         peer: &NodeId,
         network: &NetworkName,
         family: Family,
-        now: Moment,
-    ) -> Option<String> {
-        let mut targets = self.engine().report(peer);
-        let target = targets.find(|target| target.network == *network && target.family == family)?;
-        Some(describe(&target, now)).filter(|error| !error.is_empty())
+    ) -> Option<TargetReport> {
+        self.engine().report(peer).find(|target| target.network == *network && target.family == family)
     }
 
-    /// What is wrong with the paths to a peer; the same is said once.
-    pub(crate) fn path_errors(&self, peer: &NodeId, now: Moment) -> Option<String> {
+    /// Describes what is wrong with the paths to a peer. Families and networks with the same fault share a sentence.
+    pub(crate) fn path_errors(&self, world: &World, peer: &NodeId, now: Moment) -> Option<String> {
         let targets: Vec<TargetReport> = self.engine().report(peer).collect();
-        let of = |health| targets.iter().filter(move |target: &&TargetReport| target.health == health);
+        let is_ill = |target: &&TargetReport| target.health != Health::Works || target.is_lossy;
+        let of = |health| targets.iter().filter(is_ill).filter(move |target| target.health == health);
         let mut texts = Vec::new();
-        for health in [Health::Dead, Health::OneWay, Health::LargeLost] {
-            let Some(first) = of(health).next() else { continue };
+        for health in [Health::Dead, Health::OneWay, Health::LargeLost, Health::Works] {
+            let Some(worst) = of(health).min_by_key(|target| Reverse(target.loss)) else { continue };
             let is_whole = of(health).count() == targets.len();
             let which = if is_whole { String::new() } else { format!("{}: ", which(of(health), &targets)) };
-            texts.push(format!("{which}{}", describe(first, now)));
+            texts.push(format!("{which}{}", describe(world, peer, worst, now)));
         }
         (!texts.is_empty()).then(|| texts.join("; "))
     }
 }
 
-/// What is wrong with a path.
-pub(super) fn describe(target: &TargetReport, now: Moment) -> String {
-    let full = target.full;
-    let way = match target.path {
+/// The least MTU of a link that carries IPv6 (RFC 8200, section 5).
+const MIN_IPV6_MTU: u16 = 1280;
+
+/// Describes what is wrong with a path. The text is empty if nothing is.
+pub(crate) fn describe(world: &World, peer: &NodeId, target: &TargetReport, now: Moment) -> String {
+    let way = way(target.path);
+    let ago = |moment| seconds(now.saturating_sub(moment));
+    let silence = match (target.answered, target.silent) {
+        (Some(answered), _) => {
+            format!("for {} (last answer {} UTC)", ago(answered), clock(now.saturating_sub(answered)))
+        }
+        (None, Some(silent)) => format!("for {} (none since the path was chosen)", ago(silent)),
+        (None, None) => "yet".into(),
+    };
+    let carrier = carrier(world, peer, &target.network, target.path);
+    match target.health {
+        Health::Works if target.is_lossy => {
+            format!("{}% of the probes {way} are lost; check the links between the nodes", target.loss)
+        }
+        Health::Works | Health::Unknown => String::new(),
+        Health::Dead => format!(
+            "no answer {way} {silence}{}",
+            cause_of_silence(target.path, carrier, target.host_answers)
+        ),
+        Health::OneWay => {
+            let blocked = carrier.filter(|_| target.host_answers != Some(false));
+            let blocked =
+                blocked.map(|carrier| format!(", which must let {carrier} pass")).unwrap_or_default();
+            format!(
+                "no answer {way} {silence}, but its own probes arrive (one way); check the firewall of the other node{blocked}"
+            )
+        }
+        Health::LargeLost => {
+            format!(
+                "large packets are lost {way}: {}",
+                narrow_link(world, &target.network, target.full, target.path_mtu)
+            )
+        }
+    }
+}
+
+pub(super) fn carrier(world: &World, peer: &NodeId, network: &NetworkName, path: Path) -> Option<Carrier> {
+    query::carrier(world, world.networks.get(network)?, world.peers.get(peer)?, path)
+}
+
+pub(super) fn way(path: Path) -> &'static str {
+    match path {
         Path::Direct => "on the direct path",
         Path::Vxlan => "through vxlan",
         Path::Sleeve => "through the sleeve",
         Path::Relay => "through the sleeve and another node",
-    };
-    let port = if target.path.is_by_agents() {
-        format!(", which has to let UDP port {} pass, or that of `sleeve_port`", SleeveEnd::PORT)
-    } else {
-        String::new()
-    };
-    let ago = |moment| seconds(now.saturating_sub(moment));
-    let silence = match (target.answered, target.silent) {
-        (Some(answered), _) => {
-            format!("for {} (last {})", ago(answered), clock(now.saturating_sub(answered)))
+    }
+}
+
+/// Continues a sentence about a silent path with what a ping of the peer's underlay address shows.
+pub(super) fn cause_of_silence(path: Path, carrier: Option<Carrier>, host_answers: Option<bool>) -> String {
+    let blocked = carrier.map_or_else(
+        || "a firewall blocks the path".into(),
+        |carrier| format!("a firewall blocks {carrier}"),
+    );
+    let agent = if path.is_by_agents() { ", or its agent is down" } else { "" };
+    match host_answers {
+        Some(true) => format!(", but the node answers ping: {blocked}{agent}"),
+        Some(false) => ", and the node does not answer ping either: it is down, or the link is cut".into(),
+        None => format!(": the node is down, or {blocked}"),
+    }
+}
+
+/// Describes a path that loses large packets, with the remedy once the largest size that passes is known.
+pub(super) fn narrow_link(world: &World, network: &NetworkName, full: Mtu, passing: Option<u16>) -> String {
+    let mut pools = world.networks.get(network).into_iter().flat_map(|network| network.ranges());
+    let has_ipv6 = pools.any(|pool| pool.family() == Family::Ipv6);
+    match passing {
+        Some(size) if has_ipv6 && size < MIN_IPV6_MTU => format!(
+            "{size} bytes pass, {full} do not, and IPv6 needs {MIN_IPV6_MTU}; raise the MTU of the link, or lower that of \
+             the nodes' uplinks to match it"
+        ),
+        Some(size) => format!(
+            "{size} bytes pass, {full} do not; set `mtu: {size}` in the ClusterNetwork, or raise the MTU of the link"
+        ),
+        None => {
+            format!("{full} bytes get no answer, small ones do; a link between the nodes has a lower MTU")
         }
-        (None, Some(silent)) => format!("for {} (never)", ago(silent)),
-        (None, None) => "(never)".into(),
-    };
-    match target.health {
-        Health::Works | Health::Unknown => String::new(),
-        Health::Dead => format!(
-            "no answer {way} {silence}, and nothing arrives from it; if a plain ping works, look at this node's firewall{port}"
-        ),
-        Health::OneWay => format!(
-            "no answer {way} {silence}, but its own probes arrive (one way); look at the firewall of the other node{port}"
-        ),
-        Health::LargeLost => format!(
-            "large packets are lost {way} for {}: {full} bytes get no answer, small ones do; a link between carries less than this node's uplink",
-            ago(target.since)
-        ),
     }
 }
 

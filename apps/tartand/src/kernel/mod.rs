@@ -15,8 +15,9 @@ use tartan_api::verb::Guards;
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, KernelState, Key, LinkKind, Neighbor, NetnsRole, Row, Rows, Step};
 use tartan_decide::{Choice, Decision, PeerChoice, Scope, World, lower, query};
-use tartan_kernel::{Denied, KernelError};
+use tartan_kernel::{Denied, KernelError, RouteMatch};
 use tartan_model::{AttachmentKey, Cidr, Endpoint, IfName, NodeId};
+use tartan_objects::network::Network;
 use tartan_reconcile::{Counters, OutOfSync, Reconciler, Sweep};
 use tracing::warn;
 
@@ -81,6 +82,10 @@ pub(crate) struct KernelView {
     foreign_rules: ForeignRules,
     /// Routes and rules of others that win over ours, in words.
     other_routes: OtherRoutes,
+    /// Routes of other programs that overlap a pool.
+    covered_routes: Vec<RouteMatch>,
+    /// The earliest time at which `covered_routes` is read again.
+    next_table_read: Instant,
     is_guarded_by_programs: bool,
     filters_bridged_packets: bool,
     denied: Result<Vec<Denied>, String>,
@@ -96,6 +101,8 @@ impl<K: NodeKernel> KernelSync<K> {
             datapath: DatapathSync::default(),
             foreign_rules: ForeignRules::default(),
             other_routes: OtherRoutes::default(),
+            covered_routes: Vec::new(),
+            next_table_read: now,
             is_guarded_by_programs: kernel.is_guarded_by_programs(),
             filters_bridged_packets: kernel.filters_bridged_packets(),
             denied: Ok(Vec::new()),
@@ -157,19 +164,22 @@ impl<K: NodeKernel> KernelSync<K> {
     pub(crate) fn refresh(&mut self, needs: Needs, state: &NodeState, now: Instant) {
         let is_due =
             (needs.kernel || needs.firewall) && self.view.foreign_rules.is_due(needs.foreign_rules, now);
+        let start = Instant::now();
         if is_due {
             self.view.foreign_rules.read(&mut self.kernel, state.world(), now);
         }
-        // Programs that poll learn within seconds that a route is gone: it is given as the reason why peers do not answer.
-        if needs.routes || (is_due && !self.view.other_routes.peers.is_empty()) {
-            let rows = &self.view.rows;
-            let is_in_sync = |scope: &Scope| rows.out_of_sync(&RowOwner::Scope(scope.clone())).is_empty();
-            let is_learned = |prefix| {
-                let mut all = rows.observed().rows.iter();
-                all.any(|row| matches!(row, Row::Route(route) if route.dst == prefix && tartan_decide::is_learned(route)))
-            };
-            self.view.other_routes =
-                other_routes::find(&mut self.kernel, state.world(), is_in_sync, is_learned);
+        if needs.routes || is_due {
+            self.view.other_routes = other_routes::find(&mut self.kernel, state.world(), &self.view.rows);
+        }
+        if is_due {
+            self.view.foreign_rules.cost = start.elapsed();
+        }
+        // This reads the whole routing table, so only a user's question is worth it, and it gets at most a tenth of the time.
+        if needs.foreign_rules == Freshness::Now && self.view.next_table_read <= now {
+            let start = Instant::now();
+            let pools: Vec<Cidr> = state.world().networks.iter().flat_map(Network::ranges).collect();
+            self.view.covered_routes = self.kernel.foreign_routes_over(&pools);
+            self.view.next_table_read = now + start.elapsed() * 10;
         }
         if needs.kernel {
             self.view.rows.read_settings(&mut self.kernel);
@@ -425,8 +435,13 @@ impl KernelView {
     }
 
     /// Rules of others that do not let pods' packets pass.
-    pub(crate) fn foreign_rules(&self) -> &[String] {
+    pub(crate) fn foreign_rules(&self) -> &[(String, Option<Cidr>)] {
         self.foreign_rules.blocking()
+    }
+
+    /// Returns the routes of other programs that overlapped a pool when a user last asked.
+    pub(crate) fn covered_routes(&self) -> &[RouteMatch] {
+        &self.covered_routes
     }
 
     /// Routes and rules of others that win over ours, as they were when somebody last looked at the node.

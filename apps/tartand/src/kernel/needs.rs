@@ -5,7 +5,7 @@
 pub struct Needs {
     /// Settings (a write through another mount of `/proc` is not reported) and rules of others.
     pub(crate) kernel: bool,
-    /// The rules of others alone.
+    /// The rules and routes of other programs, as new as `foreign_rules` says.
     pub(crate) firewall: bool,
     /// The routes of others that win over ours, as they are now.
     pub(crate) routes: bool,
@@ -15,15 +15,21 @@ pub struct Needs {
     pub(crate) denials: bool,
     /// The connections that live.
     pub(crate) connections: bool,
+    /// Full-sized probes in the next round. They are for the next answer, not for this one.
+    pub(crate) probes: bool,
     /// The answer takes much more memory to make than to give.
     pub(crate) memory: bool,
 }
 
 /// How new something has to be.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Freshness {
     /// Some seconds old is good enough, for those who ask again and again.
     Recent,
+    /// As new as is possible with a negligible share of the agent's time.
+    Background,
+    /// As new as is possible without slowing down a series of questions much.
+    Cheap,
     /// Read now: a person may just have followed an advice.
     Now,
 }
@@ -37,15 +43,21 @@ impl Needs {
         foreign_rules: Freshness::Recent,
         denials: false,
         connections: false,
+        probes: false,
         memory: false,
     };
     /// For a person who looks at the node.
     pub const STATUS: Needs =
-        Needs { kernel: true, routes: true, foreign_rules: Freshness::Now, ..Needs::NOTHING };
+        Needs { kernel: true, routes: true, probes: true, foreign_rules: Freshness::Now, ..Needs::NOTHING };
     /// For a program that asks again and again.
     pub const READINESS: Needs = Needs { kernel: true, ..Needs::NOTHING };
-    /// For each of many questions about connections: it reads something only every few seconds.
-    pub const FIREWALL: Needs = Needs { firewall: true, ..Needs::NOTHING };
+    /// For each of many questions about connections.
+    pub const EXPLAIN: Needs = Needs { firewall: true, foreign_rules: Freshness::Cheap, ..Needs::NOTHING };
+    /// For the health that the node publishes.
+    pub const HEALTH: Needs =
+        Needs { firewall: true, foreign_rules: Freshness::Background, ..Needs::NOTHING };
+    /// For a user who looks at the paths to the peers.
+    pub const PROBES: Needs = Needs { probes: true, ..Needs::NOTHING };
     /// For the reason why a peer does not answer.
     pub const ROUTES: Needs = Needs { routes: true, ..Needs::NOTHING };
     /// For counters of refused packets.
@@ -60,14 +72,14 @@ impl Needs {
     /// What one of both needs.
     #[must_use]
     pub(crate) fn and(self, other: Needs) -> Needs {
-        let now = self.foreign_rules == Freshness::Now || other.foreign_rules == Freshness::Now;
         Needs {
             kernel: self.kernel || other.kernel,
             firewall: self.firewall || other.firewall,
             routes: self.routes || other.routes,
-            foreign_rules: if now { Freshness::Now } else { Freshness::Recent },
+            foreign_rules: self.foreign_rules.max(other.foreign_rules),
             denials: self.denials || other.denials,
             connections: self.connections || other.connections,
+            probes: self.probes || other.probes,
             memory: self.memory || other.memory,
         }
     }

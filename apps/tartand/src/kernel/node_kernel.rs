@@ -16,7 +16,7 @@ use tartan_kernel::{
     DenialLog, Denied, FdbUsage, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection,
     supports_address_protocol,
 };
-use tartan_model::{Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
+use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
 use tartan_reconcile::Dataplane;
 
 /// A node's kernel.
@@ -158,6 +158,11 @@ pub trait NodeKernel: Dataplane {
     /// The route that packets to an address take; None if there is none.
     fn route_to(&mut self, address: IpAddr) -> Option<RouteMatch>;
 
+    /// Returns the routes of other programs that overlap these ranges, as far as they can be read.
+    fn foreign_routes_over(&mut self, _ranges: &[Cidr]) -> Vec<RouteMatch> {
+        Vec::new()
+    }
+
     /// The priority of the first rule of policy routing that leads to a table, as far as it can be known.
     fn rule_to(&mut self, family: Family, table: u32) -> Option<u32>;
 
@@ -195,6 +200,10 @@ impl NodeKernel for Kernel {
 
     fn router_links(&mut self, routers: &[IpAddr]) -> Result<Vec<RouterLink>, KernelError> {
         Kernel::router_links(self, routers)
+    }
+
+    fn foreign_routes_over(&mut self, ranges: &[Cidr]) -> Vec<RouteMatch> {
+        Kernel::foreign_routes_over(self, ranges).unwrap_or_default()
     }
 
     fn marks_addresses(&self) -> bool {

@@ -2,16 +2,20 @@
 //! touched.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use tartan_dataplane::{Route, Row};
-use tartan_decide::{Scope, World, is_retried, lower};
+use tartan_decide::{Scope, World, is_learned, is_retried};
 use tartan_kernel::RouteMatch;
-use tartan_model::{Cidr, Family, NodeId, NodeName};
+use tartan_model::{Cidr, CutTraffic, Family, Node, NodeId, NodeName};
+use tartan_reconcile::Reconciler;
 
-use crate::kernel::NodeKernel;
+use crate::kernel::{NodeKernel, RowOwner};
 
 /// How many peers are looked at: a route that wins over ours mostly does so for many.
 const MAX_PEERS: usize = 128;
+/// Maximum number of pod addresses whose routes are looked up.
+const MAX_PODS: usize = 512;
 /// The table that our routes are in (rtnetlink(7), `RT_TABLE_MAIN`).
 const MAIN: u32 = 254;
 /// The priority for a rule that is to come before one that was not found.
@@ -20,59 +24,90 @@ const EARLY: u32 = 100;
 /// The routes that packets take instead of ours.
 #[derive(Debug, Default)]
 pub(crate) struct OtherRoutes {
-    /// Each of them, with what to do.
-    pub(crate) messages: Vec<String>,
+    /// Each of them with what to do, and the traffic that it is known to cut.
+    pub(crate) messages: Vec<(String, Option<CutTraffic>)>,
     /// The nodes whose pods' packets take one.
     pub(crate) peers: BTreeSet<NodeId>,
 }
 
-/// Finds the routes that packets to the pods of other nodes take instead of ours. `is_in_sync` tells whether the kernel has all
-/// routes to a peer, and `is_learned` whether this node has installed a learned route to a prefix.
-pub(super) fn find(
-    kernel: &mut impl NodeKernel,
-    world: &World,
-    is_in_sync: impl Fn(&Scope) -> bool,
-    is_learned: impl Fn(Cidr) -> bool,
-) -> OtherRoutes {
+/// Finds the routes that packets to the pods of other nodes take instead of ours.
+///
+/// The kernel is compared with the rows that it was given. The World may be ahead of both, and its routes would then look overridden.
+pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconciler<RowOwner>) -> OtherRoutes {
+    let installed =
+        |prefix: Cidr| routes(rows.observed().rows.iter()).filter(move |route| route.dst == prefix);
     let mut peers = BTreeSet::new();
-    let mut found: BTreeMap<Option<RouteMatch>, (NodeName, Cidr, usize)> = BTreeMap::new();
+    let mut found: BTreeMap<Option<RouteMatch>, (&Node, Cidr, BTreeSet<Cidr>)> = BTreeMap::new();
+    let pods = world.workloads.remote_endpoints(&world.networks, &world.ipam).flat_map(|pod| pod.addresses);
+    let pods: BTreeSet<IpAddr> = pods.take(MAX_PODS).collect();
     for peer in world.peers.iter().take(MAX_PEERS) {
-        let scope = Scope::Peer(peer.id);
-        let Some(choice) = world.decide(&scope).choice.filter(|_| is_in_sync(&scope)) else { continue };
-        for route in first_routes(&lower(&choice, None)) {
-            let taken = kernel.route_to(route.dst.first());
-            if taken.as_ref().and_then(|taken| taken.link.as_ref()) != route.links().next() {
-                let (.., count) = found.entry(taken).or_insert_with(|| (peer.name.clone(), route.dst, 0));
-                *count += 1;
-                peers.insert(peer.id);
+        let owner = RowOwner::Scope(Scope::Peer(peer.id));
+        if !rows.out_of_sync(&owner).is_empty() {
+            continue;
+        }
+        let expected = first_routes(rows.desired(&owner));
+        // Pods of a segment reach each other without the node's routes.
+        let routed = world.networks.iter().filter(|network| !network.is_segment());
+        let routed: BTreeSet<Cidr> =
+            routed.flat_map(|network| world.ipam.blocks_of(&network.name, &peer.id)).collect();
+        for block in routed.iter().chain(expected.keys()).collect::<BTreeSet<_>>() {
+            let in_block =
+                pods.range(block.first()..=block.last()).copied().filter(|_| routed.contains(block));
+            for address in std::iter::once(block.first()).chain(in_block) {
+                let taken = kernel.route_to(address);
+                let link = taken.as_ref().and_then(|taken| taken.link.as_ref());
+                let leaves_elsewhere = expected.get(block).is_some_and(|route| link != route.links().next());
+                let has_same_hop = || {
+                    let hop = link.zip(taken.as_ref().and_then(|taken| taken.gateway));
+                    installed(*block)
+                        .flat_map(Route::next_hops)
+                        .any(|own| Some((&own.link, own.gateway)) == hop)
+                };
+                if leaves_elsewhere || part_of(*block, taken.as_ref()).is_some() && !has_same_hop() {
+                    let (.., blocks) = found.entry(taken).or_insert_with(|| (peer, *block, BTreeSet::new()));
+                    blocks.insert(*block);
+                    peers.insert(peer.id);
+                }
             }
         }
     }
-    let messages = found
-        .into_iter()
-        .map(|(taken, (peer, block, count))| match taken {
-            Some(RouteMatch { dst, table: MAIN, .. }) if is_learned(dst) => format!(
-                "packets to pods of {peer} ({block}) follow the route to {dst} that a BGP peer announces; see which \
-                 one, and reject the route with a BGPFilter: tartan bgp routes {dst}"
+    let messages = found.into_iter().map(|(taken, (peer, block, blocks))| {
+        // A route for a whole block may lead there as well, which probes show. They do not test a part of a block.
+        let cuts = part_of(block, taken.as_ref()).map(|part| CutTraffic { ranges: vec![part], ..CutTraffic::with_peer(peer.id) });
+        let message = match taken {
+            Some(RouteMatch { dst, table: MAIN, .. }) if installed(dst).any(is_learned) => format!(
+                "packets to pods of {} ({block}) follow the route to {dst} that a BGP peer announces; see which \
+                 one, and reject the route with a BGPFilter: tartan bgp routes {dst}",
+                peer.name
             ),
-            taken => describe(kernel, world, taken, &peer, block, count),
-        });
+            taken => describe(kernel, world, taken, &peer.name, block, blocks.len()),
+        };
+        (message, cuts)
+    });
     OtherRoutes { messages: messages.collect(), peers }
+}
+
+/// Returns the destination of a route if that is only a part of a block.
+fn part_of(block: Cidr, route: Option<&RouteMatch>) -> Option<Cidr> {
+    route.map(|route| route.dst).filter(|dst| dst.length() > block.length())
 }
 
 /// Of each block the route that packets should take. Behind it stand those that are only tried, and the one that drops what must
 /// not leave unencrypted.
-fn first_routes(rows: &[Row]) -> impl Iterator<Item = &Route> {
-    let routes = rows.iter().filter_map(|row| if let Row::Route(route) = row { Some(route) } else { None });
+fn first_routes<'a>(rows: impl Iterator<Item = &'a Row>) -> BTreeMap<Cidr, &'a Route> {
     let mut first: BTreeMap<Cidr, &Route> = BTreeMap::new();
     // The path in use may be one whose routes are learned.
-    for route in routes.filter(|route| !is_retried(route)) {
+    for route in routes(rows).filter(|route| !is_retried(route)) {
         let best = first.entry(route.dst).or_insert(route);
         if route.metric < best.metric {
             *best = route;
         }
     }
-    first.into_values()
+    first
+}
+
+fn routes<'a>(rows: impl Iterator<Item = &'a Row>) -> impl Iterator<Item = &'a Route> {
+    rows.filter_map(|row| if let Row::Route(route) = row { Some(route) } else { None })
 }
 
 fn describe(
@@ -86,7 +121,7 @@ fn describe(
     let more = if count > 1 { format!(" and of {} more blocks", count - 1) } else { String::new() };
     let whose = format!("packets to pods of {peer} ({block}){more}");
     let ip = if block.family() == Family::Ipv4 { "ip" } else { "ip -6" };
-    let Some(RouteMatch { link, dst, table }) = taken else {
+    let Some(RouteMatch { link, dst, table, .. }) = taken else {
         return format!("{whose} are refused by a rule or route of another program; look at {ip} rule");
     };
     let how = link.as_ref().map_or_else(|| "are dropped".into(), |link| format!("leave by {link}"));

@@ -4,7 +4,7 @@ use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_dataplane::NetnsRole;
+use tartan_dataplane::{NetnsRole, Row, Rows, Step};
 use tartan_decide::{EndpointChoice, rows_inside_pod};
 use tartan_model::{IfName, PodName};
 use tartan_reconcile::{Dataplane, Reconciler, Sweep};
@@ -22,13 +22,38 @@ pub(super) fn set_up(
     let interface = choice.endpoint.interface().clone();
     let mut pod = kernel.open_pod(netns, interface).map_err(|error| kernel_failure(&about, &error))?;
     let mut rows = Reconciler::new(NetnsRole::Pod);
-    rows.set_desired(&(), rows_inside_pod(choice).iter().cloned().collect());
+    let wanted = rows_inside_pod(choice);
+    rows.set_desired(&(), wanted.iter().cloned().collect());
+    rows.poll_events(&mut pod, Instant::now()).map_err(|error| kernel_failure(&about, &error))?;
+    let outdated = with_other_prefix(&rows.observed().rows, &wanted);
+    if !outdated.is_empty() {
+        // If this fails, the address stays twice for IPv4, and is reported as missing below for IPv6.
+        drop(pod.apply(&outdated));
+        // The kernel removes the routes that depend on an address without reporting them.
+        rows.request_full_resync();
+        rows.resync_without_delay();
+    }
     let outcome = rows.reconcile(&mut pod, Sweep::Now, Instant::now());
     outcome.map_err(|error| kernel_failure(&about, &error))?;
     match rows.all_out_of_sync().next() {
         None => Ok(()),
         Some(missing) => Err(failure(FailureCode::Kernel, format!("{about}: {}", describe(&missing)))),
     }
+}
+
+/// Returns the steps that remove the pod's addresses where they have another prefix length, as after its network became or stopped
+/// being a segment. Other addresses in the pod are not Tartan's.
+fn with_other_prefix(found: &Rows, wanted: &Rows) -> Vec<Step> {
+    let replaces = |new: &Row, old: &Row| match (new, old) {
+        (Row::Address(new), Row::Address(old)) => {
+            new.link == old.link
+                && new.address.address() == old.address.address()
+                && new.address != old.address
+        }
+        _ => false,
+    };
+    let outdated = found.iter().filter(|old| wanted.iter().any(|new| replaces(new, old)));
+    outdated.map(|row| Step::Remove { row: row.clone() }).collect()
 }
 
 /// Whether the pod's end of an interface is up.

@@ -7,8 +7,8 @@ use tartan_api::verb::{BgpPeerRow, ConditionRow};
 use tartan_dataplane::{Row, StepError};
 use tartan_decide::{Condition, Phase, Scope, query};
 use tartan_handshake::Failure;
-use tartan_model::{Attachment, Endpoint, IfName, NetworkName, Node, NodeId, Path, PodName};
-use tartan_probe::Health;
+use tartan_model::{Attachment, Cidr, CutTraffic, Endpoint, IfName, NetworkName, Node, NodeId, PodName};
+use tartan_probe::{Engine, Health};
 use tartan_reconcile::OutOfSync;
 
 use crate::cluster::{Members, NodeHealth, names};
@@ -27,15 +27,25 @@ pub(crate) struct Report {
     pub(crate) message: String,
     /// How many things it is about.
     pub(crate) count: usize,
+    /// The traffic that is known to be dropped because of it.
+    pub(super) cuts: Option<CutTraffic>,
 }
 
 impl Report {
     pub(super) fn new(code: &'static str, message: impl Into<String>) -> Report {
-        Report { code, message: message.into(), count: 1 }
+        Report { code, message: message.into(), count: 1, cuts: None }
+    }
+
+    pub(super) fn counting(self, count: usize) -> Report {
+        Report { count, ..self }
+    }
+
+    pub(super) fn cutting(self, cuts: Option<CutTraffic>) -> Report {
+        Report { cuts, ..self }
     }
 
     fn of(condition: &Condition) -> Report {
-        Report { code: condition.code(), message: condition.to_string(), count: condition.count() }
+        Report::new(condition.code(), condition.to_string()).counting(condition.count())
     }
 
     /// As other programs read it.
@@ -44,7 +54,7 @@ impl Report {
     }
 
     /// Whether it is about this node and the cluster's state, which the other side sees, too.
-    fn is_about_store(&self) -> bool {
+    pub(super) fn is_about_store(&self) -> bool {
         matches!(self.code, "StoreUnavailable" | "StoreLostEntries" | "NotSynced")
     }
 }
@@ -56,15 +66,25 @@ impl View<'_> {
         let remembered = self.cluster.remembered();
         reasons.extend(remembered.map(|(words, _)| Report::new("StoreLostEntries", words)));
         let foreign = self.kernel.foreign_rules().iter();
-        reasons.extend(foreign.map(|rule| Report::new("ForeignRuleBlocksPods", rule)));
+        reasons.extend(foreign.map(|(rule, pool)| {
+            let cuts = pool.map(|pool| CutTraffic { ranges: vec![pool], ..CutTraffic::default() });
+            Report::new("ForeignRuleBlocksPods", rule).cutting(cuts)
+        }));
         reasons.extend(self.unfiltered_bridges(true));
         reasons.extend(self.sleeve_failures(true));
+        let has_peers = self.state.world().peers.iter().next().is_some();
         let mut shut: BTreeMap<&NetworkName, BTreeSet<&PodName>> = BTreeMap::new();
         for (scope, conditions) in self.state.conditions() {
             for condition in conditions {
                 match (scope, condition) {
                     (_, Condition::NetworkGone { pod, network }) => {
                         shut.entry(network).or_default().insert(pod);
+                    }
+                    (_, Condition::BlockTakenOver { block, .. }) => {
+                        reasons.push(Report::of(condition).cutting(Some(remote_traffic_of(*block))));
+                    }
+                    (_, Condition::OutsidePools { cut_off: Some(block), .. }) if has_peers => {
+                        reasons.push(Report::of(condition).cutting(Some(remote_traffic_of(*block))));
                     }
                     (Scope::Endpoint(_), _) => reasons.push(Report::of(condition)),
                     (Scope::Peer(_), _) => {}
@@ -76,6 +96,7 @@ impl View<'_> {
         reasons.extend(shut.into_iter().map(|(network, pods)| Report {
             code: "NetworkGone",
             count: pods.len(),
+            cuts: None,
             message: format!(
                 "network {network} is gone or not served, and its pods on this node are shut: {}",
                 names(pods.into_iter())
@@ -103,12 +124,15 @@ impl View<'_> {
         let incomplete =
             wanted.filter(|attached| !self.is_in_sync(&Scope::Endpoint(attached.endpoint.key.clone())));
         incomplete.map(|attached| {
-            let Endpoint { key, pod, .. } = &attached.endpoint;
+            let Endpoint { key, pod, addresses, .. } = &attached.endpoint;
             let message = self.pods.failure(key).map_or_else(
                 || format!("pod {pod}: its interface on this node is gone or incomplete; delete and add it"),
                 Into::into,
             );
+            let is_gone = !self.kernel.has_link(&attached.endpoint.link);
+            let ranges = addresses.iter().copied().map(Cidr::host).collect();
             Report::new("PodInterfaceIncomplete", message)
+                .cutting(is_gone.then(|| CutTraffic { ranges, ..CutTraffic::default() }))
         })
     }
 
@@ -232,7 +256,7 @@ impl View<'_> {
         let mut reasons: Vec<Report> =
             groups.into_values().map(|(first, count)| report(&first, count)).collect();
         if !of_ipv6.is_empty() {
-            reasons.push(Report { code: "KernelOutOfSync", message: no_ipv6, count: of_ipv6.len() });
+            reasons.push(Report::new("KernelOutOfSync", no_ipv6).counting(of_ipv6.len()));
         }
         if let Some(first) = policy.first() {
             let message = format!(
@@ -240,7 +264,7 @@ impl View<'_> {
                 policy.len(),
                 describe(first)
             );
-            reasons.push(Report { code: "PolicyNotInForce", message, count: policy.len() });
+            reasons.push(Report::new("PolicyNotInForce", message).counting(policy.len()));
         }
         reasons
     }
@@ -270,7 +294,7 @@ impl View<'_> {
         if let more @ 1.. = missing.len() - 1 {
             message += &format!("; and {more} more: tartan bgp peers");
         }
-        Some(Report { code: "BgpSessionDown", message, count: missing.len() })
+        Some(Report::new("BgpSessionDown", message).counting(missing.len()))
     }
 
     /// Why a node does not answer, if BGP has not brought the routes to its pods.
@@ -296,13 +320,15 @@ impl View<'_> {
         )
     }
 
-    /// What a person should know of peers that are not reached.
-    pub(crate) fn warnings(&self) -> Vec<Report> {
+    /// Returns the conditions that make this node degraded: its pods work, but not with every peer or not on the best path.
+    pub(super) fn troubles(&self) -> Vec<Report> {
         let world = self.state.world();
         let is_reached = |node: &NodeId| self.routing.reaches(world, node);
-        let mut ill = self.prober.engine().ill();
+        let engine = self.prober.engine();
+        let mut ill = engine.ill();
         // These have a condition for all of them.
-        if let Some((nodes, _)) = query::missing_sessions(world, is_reached) {
+        let missing_sessions = query::missing_sessions(world, is_reached);
+        if let Some((nodes, _)) = &missing_sessions {
             ill.retain(|peer| !nodes.contains(peer));
         }
         let without_path: Vec<NodeId> = self
@@ -315,36 +341,97 @@ impl View<'_> {
             })
             .collect();
         let now = self.prober.moment(self.now);
-        let path_errors = |peer: &NodeId| {
-            let error = self.prober.path_errors(peer, now)?;
-            Some(Report::new("PeerNotAnswering", self.cause_of_silence(peer).unwrap_or(error)))
+        let not_answering = |peer: &NodeId| {
+            let error = self.prober.path_errors(world, peer, now)?;
+            let faulty = engine
+                .report(peer)
+                .filter(|target| target.health.is_down() || target.health == Health::LargeLost);
+            let ranges: Vec<Cidr> = faulty.map(|target| Cidr::everything(target.family)).collect();
+            let cuts = (!ranges.is_empty()).then(|| CutTraffic {
+                ranges,
+                is_probed: true,
+                ..CutTraffic::with_peer(*peer)
+            });
+            Some(Report::new("PeerNotAnswering", self.cause_of_silence(peer).unwrap_or(error)).cutting(cuts))
         };
-        let mut reports = self.about_peers(&ill, path_errors);
+        let mut reports = self.about_peers(&ill, not_answering);
         reports.extend(self.about_peers(&without_path, |peer| self.rejected_paths(peer)));
-        reports.extend(self.passed_over_uplink());
-        reports.extend(self.denial_log_failure());
+        let mut lossy = engine.lossy();
+        lossy.retain(|peer| !ill.contains(peer));
+        let loses =
+            |peer: &NodeId| Some(Report::new("PeerLosesPackets", self.prober.path_errors(world, peer, now)?));
+        reports.extend(self.about_peers(&lossy, loses));
+        reports.extend(self.fallbacks());
         reports.extend(self.missing_learned_routes());
-        let bgp_peers = self.routing.report_peers(world);
-        reports.extend(self.missing_bgp_sessions(&bgp_peers));
-        reports.extend(self.bypassed_filters(&bgp_peers).iter().map(Report::of));
-        reports.extend(query::bgp_warnings(world, is_reached).iter().map(Report::of));
-        let of_policy = self.state.conditions().values().flatten().filter(|it| is_about_objects(it));
-        reports.extend(of_policy.map(Report::of));
+        reports.extend(self.missing_bgp_sessions(&self.routing.report_peers(world)));
+        reports.extend(missing_sessions.iter().map(|(_, condition)| Report::of(condition)));
+        reports.extend(self.sleeve_failures(false));
+        reports.extend(self.unencrypted_peers());
+        let others = self.kernel.other_routes().messages.iter();
+        reports.extend(
+            others.map(|(message, cuts)| Report::new("OtherRouteWins", message).cutting(cuts.clone())),
+        );
+        reports
+    }
+
+    /// Returns the peers that are reached by a worse path, because a better one loses packets.
+    fn fallbacks(&self) -> Vec<Report> {
+        let world = self.state.world();
+        let peers: BTreeSet<NodeId> = world.peers.path_faults().map(|(peer, ..)| peer).collect();
+        let peers = peers.into_iter().filter(|peer| !self.prober.engine().health(peer).is_down());
+        let peers: Vec<NodeId> = peers.filter(|peer| query::fallback(world, peer).is_some()).collect();
+        self.about_peers(&peers, |peer| {
+            let (path, faults) = query::fallback(world, peer)?;
+            let faults: Vec<String> =
+                faults.iter().map(|fault| format!("{}: {}", fault.path, fault.reason)).collect();
+            Some(Report::new(
+                "PathFallback",
+                format!("traffic falls back to the path {path} ({})", faults.join("; ")),
+            ))
+        })
+    }
+
+    /// Returns what a user should know although it does not affect this node's health.
+    pub(super) fn notices(&self) -> Vec<Report> {
+        let world = self.state.world();
+        let mut reports: Vec<Report> = self.passed_over_uplink().into_iter().collect();
+        reports.extend(self.denial_log_failure());
+        reports.extend(self.bypassed_filters(&self.routing.report_peers(world)).iter().map(Report::of));
+        let of_bgp = query::bgp_warnings(world, |node| self.routing.reaches(world, node));
+        reports.extend(of_bgp.iter().filter(|it| !matches!(it, Condition::NoSession { .. })).map(Report::of));
+        let is_reason = |condition: &Condition| {
+            matches!(condition, Condition::OutsidePools { cut_off: Some(_), .. })
+                && world.peers.iter().next().is_some()
+        };
+        let of_objects =
+            self.state.conditions().values().flatten().filter(|it| is_about_objects(it) && !is_reason(it));
+        reports.extend(of_objects.map(Report::of));
         let passwords = self.routing.password_failures();
         reports.extend(passwords.map(|text| Report::new("BgpPasswordUnreadable", format!("BGP: {text}"))));
         reports.extend(self.cluster_notes(false));
-        reports.extend(self.sleeve_failures(false));
         reports.extend(self.shut_sleeves());
         reports.extend(self.unusable_ipsec());
-        reports.extend(self.unencrypted_peers());
         reports.extend(self.silent_proxies());
         reports.extend(self.open_egress_to_node());
         reports.extend(self.container_warnings());
         reports.extend(self.kubernetes_warnings());
         reports.extend(self.unfiltered_bridges(false));
-        let others = self.kernel.other_routes().messages.iter();
-        reports.extend(others.map(|message| Report::new("OtherRouteWins", message)));
+        reports.extend(self.covered_routes());
         reports
+    }
+
+    /// Returns the pools that take a part of a wider route from this machine.
+    fn covered_routes(&self) -> impl Iterator<Item = Report> {
+        let pools = self.state.world().networks.iter().flat_map(|network| network.ranges());
+        pools.filter_map(|pool| {
+            let mut routes = self.kernel.covered_routes().iter();
+            let route = routes.find(|route| route.dst != pool && route.dst.covers(&pool))?;
+            let message = format!(
+                "pool {pool} overlaps this machine's route to {route}, so hosts in {pool} are unreachable from here; if there \
+                 are any, change `pools` of the network"
+            );
+            Some(Report::new("PoolOverlapsRoute", message))
+        })
     }
 
     /// Networks with bridged pods, with or without policy, where packets within the bridge do not pass the hooks of IP.
@@ -403,7 +490,7 @@ impl View<'_> {
                 format!("{}; and {} more learned routes: tartan routes", describe(first), more.len())
             }
         };
-        Some(Report { code: "LearnedRouteNotInstalled", message, count: missing.len() })
+        Some(Report::new("LearnedRouteNotInstalled", message).counting(missing.len()))
     }
 
     /// What is to be said of each of these peers, by its name as far as they are few.
@@ -420,8 +507,8 @@ impl View<'_> {
         });
         let mut reports: Vec<Report> = named.collect();
         if let Some(more @ 1..) = peers.len().checked_sub(MAX_NAMES) {
-            let message = format!("and {more} more peers: tartan peers");
-            reports.push(Report { code: "MorePeers", message, count: more });
+            let message = format!("and {more} more; list them: tartan peers");
+            reports.push(Report::new("MorePeers", message).counting(more));
         }
         reports
     }
@@ -441,7 +528,8 @@ impl View<'_> {
             })
             .collect();
         let message = format!("no path: {}", reasons.into_iter().collect::<Vec<_>>().join("; "));
-        Some(Report::new(code?, message))
+        let cuts = (!self.prober.has_path(peer)).then(|| CutTraffic::with_peer(*peer));
+        Some(Report::new(code?, message).cutting(cuts))
     }
 
     /// A default route that is preferred by now leaves by another link than the uplink in use.
@@ -490,7 +578,7 @@ impl View<'_> {
         {
             let message =
                 format!("there is no way to any other node ({first} among them); see why: tartan peers");
-            return Some(Report { code: "Isolated", message, count: living().count() });
+            return Some(Report::new("Isolated", message).counting(living().count()));
         }
         let engine = self.prober.engine();
         let mut missing = engine.down().filter(|peer| is_alive(peer));
@@ -498,7 +586,9 @@ impl View<'_> {
         let count = 1 + missing.count();
         let name = self.state.world().peers.name_of(first);
         let who = if count == 1 { name } else { format!("{name} and {} more", count - 1) };
-        Some(Report { code: "Isolated", message: self.silence(&who, first), count })
+        let cuts =
+            CutTraffic { is_probed: true, ranges: down_families(engine, first), ..CutTraffic::remote() };
+        Some(Report::new("Isolated", self.silence(&who, first)).counting(count).cutting(Some(cuts)))
     }
 
     /// Says that no other node answers, and why this one of them does not.
@@ -513,13 +603,8 @@ impl View<'_> {
         if let Some(cause) = self.cause_of_silence(node) {
             return format!("no other node answers ({who}): {cause}");
         }
-        let is_tunnelled = self.prober.engine().report(node).any(|target| target.path != Path::Direct);
-        let through = if is_tunnelled { " through the overlay" } else { "" };
-        let advice = match self.prober.engine().health(node) {
-            Health::OneWay => ", but probes from there arrive; look at the firewall there",
-            _ => "; look at this node's firewall, and at the links between the nodes",
-        };
-        format!("no other node answers{through} ({who}){advice}")
+        let errors = self.prober.path_errors(self.state.world(), node, self.prober.moment(self.now));
+        format!("no other node answers ({who}): {}", errors.unwrap_or_default())
     }
 
     fn is_barred(&self, peer: &Node) -> bool {
@@ -527,12 +612,22 @@ impl View<'_> {
     }
 }
 
+/// Returns the address families in which a peer is silent, each as the range of all its addresses.
+fn down_families(engine: &Engine, peer: &NodeId) -> Vec<Cidr> {
+    let down = engine.report(peer).filter(|target| target.health.is_down());
+    down.map(|target| Cidr::everything(target.family)).collect()
+}
+
+fn remote_traffic_of(block: Cidr) -> CutTraffic {
+    CutTraffic { ranges: vec![block], ..CutTraffic::remote() }
+}
+
 fn report(first: &OutOfSync, count: usize) -> Report {
     let message = match count {
         1 => describe(first),
         _ => format!("{}; and {} more on the same device", describe(first), count - 1),
     };
-    Report { code: "KernelOutOfSync", message, count }
+    Report::new("KernelOutOfSync", message).counting(count)
 }
 
 /// Whether a condition is about objects that hold, but not as they seem to: nothing that this node could do better.
@@ -541,6 +636,7 @@ fn is_about_objects(condition: &Condition) -> bool {
         condition.code(),
         "AttachmentChanged"
             | "PodsOutsidePools"
+            | "MtuLowered"
             | "TierMissing"
             | "HttpRulesWithoutEffect"
             | "NobodyAsks"

@@ -93,7 +93,7 @@ impl View<'_> {
             self.wanted_endpoints().filter(is_its).map(|endpoint| &endpoint.pod).collect::<Vec<_>>()
         };
         let report = |message: String, count: usize| {
-            (count > 0).then_some(Report { code: "ContainerLabelsUnknown", message, count })
+            (count > 0).then_some(Report::new("ContainerLabelsUnknown", message).counting(count))
         };
         let of_podman = shut(Runtime::Podman).len();
         let podman = runtimes.podman.clone().and_then(|text| report(text, of_podman));
@@ -131,7 +131,7 @@ fn stayed_down(containers: &[String]) -> Option<Report> {
         named.join(" ")
     );
     let count = containers.len();
-    (count > 0).then_some(Report { code: "ContainersStayedDown", message, count })
+    (count > 0).then_some(Report::new("ContainersStayedDown", message).counting(count))
 }
 
 #[cfg(test)]

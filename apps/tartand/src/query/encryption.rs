@@ -1,7 +1,7 @@
 //! Conditions of the sleeve and of encryption.
 
 use tartan_decide::query;
-use tartan_model::{Encryption, NodeId, Path};
+use tartan_model::{CutTraffic, Encryption, NodeId, Path};
 use tartan_probe::Health;
 
 use crate::query::View;
@@ -33,15 +33,17 @@ impl View<'_> {
             .key_failure
             .as_ref()
             .map(|failure| Report::new("NodeKeyUnusable", format!("{failure}{effect}")));
-        not_running.into_iter().chain(password_failure).chain(key_failure).collect()
+        let reports = not_running.into_iter().chain(password_failure).chain(key_failure);
+        reports.map(|report| report.cutting(cuts_off.then(CutTraffic::remote))).collect()
     }
 
     /// Peers that do not answer in the sleeve, although they do by another path.
     pub(super) fn shut_sleeves(&self) -> Vec<Report> {
         let world = self.state.world();
         let answers = |peer: &NodeId| self.prober.engine().health(peer) == Health::Works;
-        let silent =
-            world.peers.path_faults().filter(|(peer, path, _)| *path == Path::Sleeve && answers(peer));
+        let faults = world.peers.path_faults();
+        let silent = faults
+            .filter(|(peer, path, fault)| *path == Path::Sleeve && !fault.is_partial() && answers(peer));
         let silent: Vec<NodeId> = silent.map(|(peer, ..)| peer).collect();
         self.about_peers(&silent, |peer| {
             let port = world.peers.get(peer)?.sleeve?.port;
@@ -61,9 +63,9 @@ impl View<'_> {
         let mut message = format!("encrypted packets to peer {name} take the sleeve, not VXLAN: {reason}");
         let more = peers.count();
         if more > 0 {
-            message += &format!("; and {more} more peers: tartan peers");
+            message += &format!("; and {more} more: tartan peers");
         }
-        Some(Report { code: "IpsecUnusable", message, count: 1 + more })
+        Some(Report::new("IpsecUnusable", message).counting(1 + more))
     }
 
     /// Every peer whose traffic is in the clear although encryption is preferred. The first ones come with their reasons.
@@ -79,7 +81,7 @@ impl View<'_> {
         if !rest.is_empty() {
             let message =
                 format!("traffic is not encrypted with {} either; see why: tartan peers", rest.join(", "));
-            reports.push(Report { code: "PeerNotEncrypted", message, count: rest.len() });
+            reports.push(Report::new("PeerNotEncrypted", message).counting(rest.len()));
         }
         reports
     }

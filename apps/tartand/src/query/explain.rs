@@ -7,10 +7,12 @@ use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{RoutingState, query};
-use tartan_model::{Family, NetworkName, NodeId};
+use tartan_model::{Family, NetnsPlace, NetworkName, NodeId};
+use tartan_probe::Health;
 
-use crate::cluster::ServiceTargets;
-use crate::query::View;
+use crate::cluster::{Members, ServiceTargets};
+use crate::health::describe;
+use crate::query::{ClusterHealth, View};
 use crate::reply::failure;
 
 /// The most pods behind a Service that are asked about.
@@ -18,7 +20,11 @@ const MAX_PODS: usize = 100;
 
 impl View<'_> {
     /// What becomes of a connection, and why.
-    pub(crate) fn explain(&self, asked: &Explain) -> Result<Explanation, Failure> {
+    pub(crate) fn explain(&self, asked: &Explain, members: Option<&Members>) -> Result<Explanation, Failure> {
+        self.explain_with(asked, &ClusterHealth::new(self, members))
+    }
+
+    fn explain_with(&self, asked: &Explain, health: &ClusterHealth<'_>) -> Result<Explanation, Failure> {
         if !self.state.world().local.in_sync() {
             return Err(failure(
                 FailureCode::TryAgain,
@@ -41,7 +47,46 @@ impl View<'_> {
         if matches!(asked.destination, Party::Address(address) if query::is_group_address(world, address)) {
             told.hint = Some("this does not say which pods receive it: each is evaluated as if it were addressed; ask about them".into());
         }
+        let ends = [told.from, told.to];
+        if told.verdict == Verdict::Allow {
+            // A cause that a node has reported says more than the silence that probes find.
+            told.problem = health.obstacle_between(ends).or(told.problem);
+            told.hint = told.hint.or_else(|| self.loss_between(ends));
+            told.hint = told.hint.or_else(|| health.doubt_between(ends).filter(|_| told.problem.is_none()));
+        }
         Ok(told)
+    }
+
+    /// Returns a hint if the path between this node and the node of an end loses some packets.
+    fn loss_between(&self, ends: [IpAddr; 2]) -> Option<String> {
+        let world = self.state.world();
+        let nodes = ends.map(|address| query::node_at(world, address));
+        let peer = nodes.into_iter().flatten().find(|node| *node != world.local.id())?;
+        let lossy = self.prober.engine().report(&peer).find(|target| target.is_lossy);
+        let lossy = lossy.filter(|_| nodes.contains(&Some(world.local.id())))?;
+        Some(format!(
+            "node {}: {}",
+            world.peers.name_of(&peer),
+            describe(world, &peer, &lossy, self.prober.moment(self.now))
+        ))
+    }
+
+    /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.
+    pub(crate) fn namespace_of(&self, client: IpAddr) -> Result<Option<NetnsPlace>, Failure> {
+        let world = self.state.world();
+        let mut pods = world.workloads.endpoints().map(|attached| &attached.endpoint);
+        if let Some(pod) = pods.find(|pod| pod.addresses.contains(&client)) {
+            return Ok(Some(pod.netns.clone()));
+        }
+        let message = match query::node_at(world, client) {
+            Some(node) if node == world.local.id() => return Ok(None),
+            Some(node) => format!(
+                "--probe sends from the client, which is on node {}; run it there",
+                world.peers.name_of(&node)
+            ),
+            None => format!("--probe sends from the client, and {client} is no pod or node of this cluster"),
+        };
+        Err(failure(FailureCode::Invalid, message))
     }
 
     /// The same of a connection to a Service: that to the first pod behind it which is denied, or else to the first.
@@ -49,10 +94,12 @@ impl View<'_> {
         &self,
         asked: &Explain,
         ServiceTargets { service, endpoints }: &ServiceTargets,
+        members: Option<&Members>,
     ) -> Result<Explanation, Failure> {
+        let health = ClusterHealth::new(self, members);
         let explain = |end: &SocketAddr| {
             let (destination, port) = (Party::Address(end.ip()), end.port());
-            Ok((port, self.explain(&Explain { destination, port, ..asked.clone() })?))
+            Ok((port, self.explain_with(&Explain { destination, port, ..asked.clone() }, &health)?))
         };
         let judged = endpoints.iter().take(MAX_PODS).map(explain).collect::<Result<Vec<_>, Failure>>()?;
         let count = judged.len();
@@ -66,12 +113,13 @@ impl View<'_> {
         if (1..count).contains(&denied.len()) {
             pods += &format!(", {} of which are denied", denied.len());
         }
+        let allowed_backends = Some(allowed.len() as u64);
         let Some((port, told)) = denied.into_iter().chain(allowed).next() else {
             let message = format!("nobody answers: Service {service} has no pod that is ready");
             return Err(failure(FailureCode::NotFound, message));
         };
         let reason = format!("Service {service} leads to port {port} of {pods}: {}", told.reason);
-        Ok(Explanation { reason, ..told })
+        Ok(Explanation { reason, allowed_backends, ..told })
     }
 
     /// Whether an address is one for pods, or a node's.
@@ -89,8 +137,10 @@ impl RoutingState for View<'_> {
     }
 
     fn path_error(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<String> {
-        let error = self.prober.path_error(node, network, family, self.prober.moment(self.now))?;
-        Some(self.other_route(node).map_or(error, Into::into))
+        let target = self.prober.target(node, network, family);
+        let target = target.filter(|target| !matches!(target.health, Health::Works | Health::Unknown))?;
+        let error = || describe(self.state.world(), node, &target, self.prober.moment(self.now));
+        Some(self.cause_of_silence(node).unwrap_or_else(error))
     }
 
     fn missing_router(&self) -> Option<IpAddr> {

@@ -139,11 +139,8 @@ impl View<'_> {
             missing.keys(),
             missing.to_spec()
         );
-        (!missing.0.is_empty()).then_some(Report {
-            code: "ManifestNotApplied",
-            message,
-            count: missing.0.len(),
-        })
+        (!missing.0.is_empty())
+            .then_some(Report::new("ManifestNotApplied", message).counting(missing.0.len()))
     }
 
     /// Pools in which kube-proxy may not expect pods. It then takes them for clients outside of the cluster (`--cluster-cidr`), and
@@ -168,6 +165,6 @@ impl View<'_> {
              kubectl delete pod --namespace NAMESPACE POD",
             names(pods.iter().copied())
         );
-        (!pods.is_empty()).then_some(Report { code: "PodWithoutInterface", message, count: pods.len() })
+        (!pods.is_empty()).then_some(Report::new("PodWithoutInterface", message).counting(pods.len()))
     }
 }

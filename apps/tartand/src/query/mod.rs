@@ -5,21 +5,29 @@ mod containers;
 mod denied;
 mod encryption;
 mod explain;
+mod health;
 mod kubernetes;
 mod plan;
+mod proposal;
 mod status;
 
 use std::time::Instant;
 
 use tartan_api::mesh::{PasswordTest, PasswordTestFailure, PasswordTestRow};
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_api::verb::{BgpPeerRow, EndpointRow, IpamRow, LeftBlock, MacRow, NodeRow, PeerRow, RouteRow};
+use tartan_api::verb::{
+    BgpPeerRow, CheckRow, EndpointRow, IpamRow, LeftBlock, MacRow, NodeRow, PeerRow, RouteRow,
+};
 use tartan_decide::{ProbeSummary, Refused, Scope, Station, query};
 use tartan_model::{Endpoint, NetworkName, NodeId, NodeName, Path};
 use tartan_objects::object::ObjectKey;
+use tartan_probe::CheckResult;
 
 pub(crate) use conditions::Report;
 pub(crate) use containers::RuntimeInterface;
+pub(crate) use health::ClusterHealth;
+pub(crate) use plan::Assumption;
+pub(crate) use proposal::NetworkProposal;
 
 use crate::cluster::{ClusterSync, KnownNode, KnownNodes, Members};
 use crate::denials::DenialLog;
@@ -70,14 +78,45 @@ impl Query {
 impl View<'_> {
     /// `tartan nodes`.
     pub(crate) fn nodes(&self, members: Option<&Members>) -> Vec<NodeRow> {
-        query::report_nodes(self.state.world(), |id| members.is_some_and(|members| members.is_alive(id)))
+        let health = ClusterHealth::new(self, members);
+        let rows =
+            query::report_nodes(self.state.world(), |id| members.is_some_and(|members| members.is_alive(id)));
+        let with_health = |row: NodeRow| {
+            let (state, conditions) = health.of_node(&row.id);
+            NodeRow { alive_known: members.is_some(), state, conditions, ..row }
+        };
+        rows.into_iter().map(with_health).collect()
+    }
+
+    /// Returns the rows of `tartan check connectivity`. Probes are not forwarded as pods' packets are, so a row also fails if
+    /// either node knows of a rule or route that drops these.
+    pub(crate) fn connectivity(
+        &self,
+        results: Vec<CheckResult<NodeName>>,
+        members: Option<&Members>,
+    ) -> Vec<CheckRow> {
+        let world = self.state.world();
+        let health = ClusterHealth::new(self, members);
+        let obstacle = health.obstacles_to_peers();
+        let ids: std::collections::BTreeMap<&NodeName, NodeId> =
+            world.peers.iter().map(|peer| (&peer.name, peer.id)).collect();
+        let row = |result: CheckResult<NodeName>| {
+            let peer = ids.get(&result.whose);
+            let row = crate::health::row(world, peer, result);
+            let known = peer.and_then(|peer| obstacle(*peer, [row.local, row.remote]));
+            let reason = known.or(row.reason);
+            CheckRow { ok: reason.is_none(), reason, ..row }
+        };
+        let mut rows: Vec<CheckRow> = results.into_iter().map(row).collect();
+        rows.sort_by(|a, b| (&a.node, &a.network, a.remote).cmp(&(&b.node, &b.network, b.remote)));
+        rows
     }
 
     /// `tartan peers`.
     pub(crate) fn peers(&self) -> Vec<PeerRow> {
         let now = self.prober.moment(self.now);
         let probed = |peer: &tartan_model::Node| {
-            let probed = self.prober.probed(&peer.id, now);
+            let probed = self.prober.probed(self.state.world(), &peer.id, now);
             let reason = probed.reason.map(|error| self.cause_of_silence(&peer.id).unwrap_or(error));
             ProbeSummary { reason, ..probed }
         };
@@ -145,7 +184,7 @@ impl View<'_> {
             let trial = found.peers.iter().find(|trial| trial.peer == peer.id);
             let failure = match trial {
                 Some(trial) => trial.failure.map(|failure| (failure.code(), failure.to_string())),
-                None => Some(("NoKeys", "it has no password; write one there: tartan mesh password".into())),
+                None => Some(("NoKeys", "it has no password; `tartan status` there names the file".into())),
             };
             PasswordTestRow {
                 node: peer.name.clone(),

@@ -5,16 +5,24 @@ use std::collections::BTreeSet;
 use tartan_api::VERSION;
 use tartan_api::verb::{PeerCount, Status, StoreStatus};
 use tartan_decide::{Scope, query};
-use tartan_model::{Node, NodeId};
+use tartan_model::{HealthState, Node, NodeId};
 use tartan_probe::Health;
 
 use crate::cluster::Members;
-use crate::query::{Report, View};
+use crate::query::{ClusterHealth, Report, View};
 
 impl View<'_> {
     /// `tartan status`; without `members` the cluster's state cannot be reached.
     pub fn status(&self, members: Option<&Members>) -> Status {
-        let (reasons, mut warnings) = (self.reasons(members), self.warnings());
+        let (reasons, mut warnings) = (self.reasons(members), self.troubles());
+        warnings.extend(ClusterHealth::new(self, members).warnings());
+        let state = match (reasons.is_empty(), warnings.is_empty()) {
+            (false, _) => HealthState::Unhealthy,
+            (true, false) => HealthState::Degraded,
+            (true, true) => HealthState::Healthy,
+        };
+        warnings.extend(self.notices());
+        let (last_error, last_error_at) = self.state.last_error().unzip();
         let world = self.state.world();
         let conditions = reasons.iter().chain(&warnings).map(Report::row).collect();
         // People need not read a cause twice.
@@ -25,6 +33,7 @@ impl View<'_> {
             id: world.local.id(),
             version: VERSION.into(),
             healthy: reasons.is_empty(),
+            state,
             reasons: messages(reasons),
             warnings: messages(warnings),
             conditions,
@@ -37,11 +46,13 @@ impl View<'_> {
             peers: self.count_peers(members),
             endpoints: world.workloads.endpoints().count(),
             guards: self.kernel.guards(),
+            guarded_by: self.kernel.guards().name().into(),
             policies: world.policy.enforced_count(),
             remote_endpoints: world.workloads.remote_endpoints(&world.networks, &world.ipam).count(),
             name_servers: self.names.servers(self.state.world()),
             networks: query::report_networks(world),
-            last_error: self.state.last_error().map(Into::into),
+            last_error,
+            last_error_at,
             since: humantime::format_rfc3339_seconds(self.state.started()).to_string(),
         }
     }

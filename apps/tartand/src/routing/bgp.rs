@@ -269,12 +269,19 @@ impl BgpSpeaker {
             asn: peer.asn,
             state: peer.state.to_string(),
             bfd: bfd.get(&peer.address).map(ToString::to_string),
-            received: peer.received,
+            received: peer.received + peer.discarded,
+            discarded: peer.discarded,
             accepted: accepted.get(&source(peer.address)).copied().unwrap_or(0),
             advertised: peer.advertised,
             since: sessions.get(&peer.address).map(|begin| time_of(*begin)),
             router_id: peer.router_id,
-            last_error: peer.last_error,
+            last_error: match peer.state {
+                // The session ended for one reason, and may not come back for another.
+                State::Connect | State::Active => {
+                    peer.last_error.map(|error| format!("{error}; no connection on TCP port 179 yet"))
+                }
+                _ => peer.last_error,
+            },
         };
         peers.into_iter().map(row).collect()
     }
@@ -302,6 +309,7 @@ impl BgpSpeaker {
     fn without_password(&self) -> impl Iterator<Item = PeerReport> {
         let peers = self.peers.iter().filter(|(_, peer)| self.passwords.is_missing(peer));
         peers.map(|(address, peer)| PeerReport {
+            discarded: 0,
             address: *address,
             asn: peer.config.asn,
             state: State::Idle,

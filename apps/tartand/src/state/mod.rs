@@ -32,7 +32,8 @@ pub struct NodeState {
     conditions: BTreeMap<Scope, Vec<Condition>>,
     /// Until when released addresses rest.
     rests: BTreeMap<AddressInBlock, Instant>,
-    last_error: Option<String>,
+    /// With its time in milliseconds since 1970.
+    last_error: Option<(String, u64)>,
     started: SystemTime,
     /// This tick allocated much more than it keeps; trim the heap at its end.
     trim_heap: bool,
@@ -79,8 +80,9 @@ impl NodeState {
         self.conditions.get(scope).map(Vec::as_slice).unwrap_or_default()
     }
 
-    pub(crate) fn last_error(&self) -> Option<&str> {
-        self.last_error.as_deref()
+    /// Returns the last error, and its time as RFC 3339.
+    pub(crate) fn last_error(&self) -> Option<(String, String)> {
+        self.last_error.as_ref().map(|(message, time)| (message.clone(), time_of_millis(*time)))
     }
 
     pub(crate) fn started(&self) -> SystemTime {
@@ -213,12 +215,12 @@ impl NodeState {
     /// Logs an error, and shows it as the last one.
     pub(crate) fn record_error(&mut self, message: String) {
         error!("{message}");
-        self.last_error = Some(message);
+        self.last_error = Some((message, unix_millis()));
     }
 
     /// Shows an error that was logged elsewhere as the last one.
     pub(crate) fn note_error(&mut self, message: String) {
-        self.last_error = Some(message);
+        self.last_error = Some((message, unix_millis()));
     }
 
     /// When the event loop has to tick for the journal, or for an address that has rested.

@@ -40,6 +40,8 @@ pub struct TunnelStatus {
 pub struct PeerStatus {
     /// Which packets get to it through the sleeve.
     pub path: PathState,
+    /// The percentage of round trips that fail on the straight path, if it works but is lossy.
+    pub loss: Option<u8>,
     /// The node that passes them on, because it does not answer itself.
     pub relay: Option<NodeId>,
     /// The keys in use with it.

@@ -137,6 +137,7 @@ impl Keeper {
             Event::PathMtu(peer, size) => {
                 self.note(peer, |status| status.path.mtu = Mtu::try_from(u32::from(size)).ok());
             }
+            Event::Loss(peer, loss) => self.note(peer, |status| status.loss = loss),
             Event::Relayed(peer, relay) => self.note(peer, |status| status.relay = relay),
         }
     }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tartan_dataplane::{Row, Rows};
 use tartan_decide::{PathState, PeerEncryption, Scope, SleeveSetup, Update, World, query};
 use tartan_handshake::Failure;
-use tartan_model::{Cipher, Encryption, IfName, NodeId, Path};
+use tartan_model::{Cipher, Encryption, IfName, NodeId, Path, PathFault};
 
 pub use backend::{
     PasswordTrial, PeerStatus, TunnelBackend, TunnelCounters, TunnelEvent, TunnelSink, TunnelStatus,
@@ -102,9 +102,13 @@ impl Tunnel {
             }
             TunnelEvent::Peer(id, status) => {
                 // Both are the same datagrams: where the peer itself does not answer, another node may pass them on.
-                let fault = status.path.fault.filter(|_| status.relay.is_none());
-                let relayed = PathState { fault, ..status.path };
-                state.apply(Update::PathState(id, Path::Sleeve, status.path));
+                let straight = PathState {
+                    fault: status.path.fault.or(status.loss.map(PathFault::Loss)),
+                    ..status.path
+                };
+                let relayed =
+                    PathState { fault: straight.fault.filter(|_| status.relay.is_none()), ..straight };
+                state.apply(Update::PathState(id, Path::Sleeve, straight));
                 state.apply(Update::PathState(id, Path::Relay, relayed));
                 let peer = self.peers.entry(id).or_default();
                 peer.is_unsettled = true;

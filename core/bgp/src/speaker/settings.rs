@@ -93,6 +93,7 @@ impl Speaker {
             awaited: config.families.clone(),
             lacks_end: false,
             is_renewed: false,
+            discarded: super::Discarded::default(),
         };
         self.peers.insert(address, peer);
     }

@@ -50,7 +50,14 @@ pub(super) fn set_path_state(world: &mut World, peer: NodeId, path: Path, state:
     }
     match path {
         // Without the record, a restarted agent would use the broken path until its own probes detect the fault.
-        Path::Direct | Path::Vxlan => effects.records.push(Record::PathFault(peer, path, state.fault)),
+        // Partial loss is not recorded, because older releases could not read it.
+        Path::Direct | Path::Vxlan => {
+            effects.records.push(Record::PathFault(
+                peer,
+                path,
+                state.fault.filter(|fault| !fault.is_partial()),
+            ));
+        }
         // The sleeve detects faults quickly, so they need no record. This peer may be the relay to other peers.
         Path::Sleeve => effects.dirty.extend(relayed_peers(world)),
         Path::Relay => {}
@@ -69,6 +76,11 @@ pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effe
         return Effects::default();
     }
     let old = world.peers.set_node(id, new.clone());
+    // No decision depends on a node's health, and one fault can change that of every node.
+    let without_health = |node: &Option<Node>| node.clone().map(|node| Node { health: None, ..node });
+    if old.is_some() && without_health(&old) == without_health(&new) {
+        return Effects::default();
+    }
     let is_local = id == world.local.id();
     let mut scopes = BTreeSet::from([if is_local { Scope::Node } else { Scope::Peer(id) }]);
     world.policy.invalidate_addresses();

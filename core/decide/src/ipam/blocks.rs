@@ -184,7 +184,12 @@ fn lost_block(world: &World, network: &Network, family: Family) -> Option<Cidr> 
         world.ipam.owner(&network.name, block).is_some()
             || world.ipam.taken().any(|other| other.overlaps(block))
     };
-    used.chain(own.filter(is_useful)).copied().find(|block| block.family() == family && !taken(block))
+    // A mesh gives out only blocks of its pools. A claim for another one would be repeated forever, in place of a usable one.
+    let can_be_claimed = |block: &Cidr| {
+        world.local.gossip_port().is_none() || network.pools.iter().any(|pool| pool.has_block(block))
+    };
+    let mut blocks = used.chain(own.filter(is_useful)).copied();
+    blocks.find(|block| block.family() == family && can_be_claimed(block) && !taken(block))
 }
 
 /// Returns a block that is reserved for this node and has no owner yet.

@@ -18,7 +18,7 @@ pub const MAX_POOLS: usize = 128;
 pub enum Conflict {
     /// A pool overlaps a subnet of the underlay.
     #[error(
-        "pool {pool} overlaps the underlay: nodes stand in {underlay}; choose a pool that no node's own network touches"
+        "pool {pool} overlaps the underlay: nodes have addresses in {underlay}; choose a pool outside the nodes' subnets"
     )]
     Underlay {
         pool: Cidr,

@@ -51,6 +51,8 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
             remote: tartan_ipam::own_address(block),
             full: paths::pod_mtu(world, network).map_or(whole, |mtu| mtu.min(whole)),
             device,
+            underlay: Some((path.underlay.local, path.underlay.remote))
+                .filter(|_| peer.public_address(path.underlay.family).is_none()),
         })
     };
     let retried = routes.retried.iter().map(|RetriedPath { path, .. }| {

@@ -15,7 +15,7 @@ use tartan_objects::meta::Annotations;
 use tartan_objects::network::Network;
 use tartan_objects::object::PolicyObject;
 use tartan_policy::explain::{self as compiler, Flow};
-use tartan_policy::form::{Action, Kind, PolicyId};
+use tartan_policy::form::{Action, Endpoint, Kind, PolicyId};
 use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 use thiserror::Error;
 
@@ -32,12 +32,12 @@ const TCP: u8 = 6;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ExplainError {
     #[error(
-        "the agent knows no pod {0}; check its name and namespace by `tartan endpoints` on its node. For a pod with `hostNetwork` write node:NAME"
+        "there is no pod {0}; `tartan endpoints --all` lists them. For a pod with `hostNetwork`, write node:NAME"
     )]
     NoPod(PodName),
-    /// The pod is unknown, but it may be on another node in a network without policy.
+    /// The pod is unknown, but it may be on a node whose release does not publish it.
     #[error(
-        "this node knows no pod {0}: without `policy: true` it does not know the pods of other nodes. Write its address instead, which `tartan endpoints` shows on its node"
+        "this node knows no pod {0}; nodes of older releases publish their pods only with `policy: true`, so try its address"
     )]
     NoLocalPod(PodName),
     #[error("there is no node {0}; `tartan nodes` lists them")]
@@ -142,7 +142,10 @@ fn explain_addresses(
     routing: &impl RoutingState,
 ) -> Explanation {
     if let Some(reason) = resolve::isolation_reason(world, from, to) {
-        return isolated_networks((from, to), reason);
+        return Explanation {
+            client_node: node_name_at(world, from),
+            ..isolated_networks((from, to), reason)
+        };
     }
     let flow = Flow::from_query(query, from, to);
     let (mut explanation, exemption) = match query.http.as_ref().filter(|_| flow.protocol == TCP) {
@@ -157,7 +160,13 @@ fn explain_addresses(
         explanation = compiler::Explanation { steps: explanation.steps, ..result };
         denying_node = Some(node);
     }
-    let mut reason = reason(exemption, &explanation);
+    let server =
+        addresses::pods_at(world, to).into_iter().find_map(|pod| world.policy.engine().endpoint(&pod));
+    let client =
+        addresses::pods_at(world, from).into_iter().find_map(|pod| world.policy.engine().endpoint(&pod));
+    let name =
+        |pod: Option<&Endpoint>, address: IpAddr| pod.map_or(address.to_string(), |pod| pod.name.to_string());
+    let mut reason = reason(exemption, &explanation, (&name(client, from), &name(server, to)));
     if let Some(node) = denying_node {
         reason = format!("{reason}; node {} does not pass it on", world.peers.name_of(&node));
     }
@@ -176,13 +185,19 @@ fn explain_addresses(
     let layer = layer.or((!explanation.allowed_requests.is_empty()).then_some(Layer::Proxy));
     let PathReport { path, is_encrypted, mtu, route, problem, hint } = path_between(world, from, to, routing);
     let decisive = explanation.decisive.map(|step| report_step(world, &step));
+    let with_mismatch = |step: &compiler::Step| {
+        let mismatch = || world.policy.engine().mismatch(&world.flow_at(step.direction, &flow), step);
+        // The rules of a forwarding node are not those of either end.
+        let mismatch = (step.action.is_none() && denying_node.is_none()).then(mismatch).flatten();
+        Step { mismatch: mismatch.map(|mismatch| mismatch.to_string()), ..report_step(world, step) }
+    };
     Explanation {
         from,
         to,
         verdict: explanation.verdict,
         direction: decisive.as_ref().map(|step| step.direction),
         rule: decisive.map(|step| step.rule),
-        steps: explanation.steps.iter().map(|step| report_step(world, step)).collect(),
+        steps: explanation.steps.iter().map(with_mismatch).collect(),
         path,
         sealed: is_encrypted,
         mtu: mtu.map(u32::from),
@@ -192,7 +207,34 @@ fn explain_addresses(
         reason,
         calls: explanation.allowed_requests,
         layer,
+        client_node: node_name_at(world, from),
+        encrypted: is_encrypted,
+        probe: None,
+        allowed_backends: None,
     }
+}
+
+/// Returns the node that has an address, itself or in one of its pods.
+pub fn node_at(world: &World, address: IpAddr) -> Option<NodeId> {
+    let has_pod = world.workloads.with_address(address).map(|_| world.local.id());
+    has_pod
+        .or_else(|| addresses::node_of(world, address))
+        .or_else(|| addresses::node_with_address(world, address))
+}
+
+/// Returns true if the address belongs to a node itself, and not to one of its pods.
+pub fn is_node_address(world: &World, address: IpAddr) -> bool {
+    world.workloads.with_address(address).is_none() && addresses::node_with_address(world, address).is_some()
+}
+
+fn node_name_at(world: &World, address: IpAddr) -> Option<NodeName> {
+    let node = node_at(world, address)?;
+    if node == world.local.id() {
+        Some(world.local.name())
+    } else {
+        world.peers.get(&node).map(|peer| &peer.name)
+    }
+    .cloned()
 }
 
 /// Evaluates the client's egress policies and the server's ingress policies. If one or both are skipped, also returns
@@ -314,6 +356,7 @@ fn report_step(world: &World, step: &compiler::Step) -> Step {
         .into(),
         rule: rule_name(world, &step.policy, step.rule),
         asks_http: step.needs_proxy,
+        mismatch: None,
     }
 }
 
@@ -416,12 +459,15 @@ fn path_problem(
     Some(format!("node {}: {error}", world.peers.name_of(node)))
 }
 
-/// Returns a message if an address is in a pool but no pod has it. A remote address can be checked only in a network
-/// with policy or in a segment, because nodes do not otherwise know each other's pods.
+/// Returns a message if an address is in a pool but no pod has it. Nodes of older releases publish their pods only in a
+/// network with policy or in a segment.
 fn unused_address(world: &World, address: IpAddr) -> Option<String> {
     let network = world.networks.containing(address)?;
-    let is_own = || addresses::node_of(world, address).is_none_or(|node| node == world.local.id());
-    let is_known = network.policy || network.is_segment() || is_own();
+    let publishes_all =
+        |node| node == world.local.id() || world.peers.get(&node).is_some_and(|it| it.health.is_some());
+    let is_known = network.policy
+        || network.is_segment()
+        || addresses::node_of(world, address).is_none_or(publishes_all);
     let is_gateway = |pool: Cidr| network.is_segment() && tartan_ipam::gateway(&pool) == address;
     let is_node_address =
         || addresses::node_with_address(world, address).is_some() || network.ranges().any(is_gateway);
@@ -455,31 +501,43 @@ fn isolated_networks((from, to): (IpAddr, IpAddr), reason: String) -> Explanatio
         reason,
         calls: Vec::new(),
         layer: None,
+        client_node: None,
+        encrypted: false,
+        probe: None,
+        allowed_backends: None,
     }
 }
 
-fn reason(exemption: Option<&'static str>, explanation: &compiler::Explanation) -> String {
+fn reason(
+    exemption: Option<&'static str>,
+    explanation: &compiler::Explanation,
+    (client, server): (&str, &str),
+) -> String {
     let Some(step) = &explanation.decisive else {
         let has_policies = !explanation.steps.is_empty();
         let default_reason =
-            if has_policies { "no policy denies it" } else { "no policy is about either end" };
+            if has_policies { "no policy denies it" } else { "no policy selects either end" };
         return exemption.unwrap_or(default_reason).into();
     };
-    let whose = match step.direction {
-        Direction::Egress => "what the client may send",
-        Direction::Ingress => "what the server may receive",
+    let traffic = match step.direction {
+        Direction::Egress => format!("egress from {client}"),
+        Direction::Ingress => format!("ingress to {server}"),
     };
-    let policy = &step.policy;
+    // Without its kind, a policy's name would read like a pod's.
+    let kind = if step.policy.kind == Kind::NetworkPolicy { "NetworkPolicy " } else { "" };
+    let policy = format!("{kind}{}", step.policy);
     if step.replies_denied {
-        return format!("{policy} has doNotTrack and allows it, but no rule allows the answers: write one");
+        return format!("{policy} has doNotTrack and allows it, but no rule allows the replies: add one");
     }
     match (step.rule, explanation.verdict) {
         (Some(rule), Verdict::Allow) if step.action == Some(Action::Pass) => {
-            format!("{policy}, rule {rule}, passes it on, and no tier behind denies it: {whose}")
+            format!(
+                "{policy}, rule {rule}, passes this {traffic} to the next tier, and no later tier denies it"
+            )
         }
-        (Some(rule), Verdict::Allow) => format!("{policy}, rule {rule}, allows it: {whose}"),
-        (Some(rule), Verdict::Deny) => format!("{policy}, rule {rule}, denies it: {whose}"),
-        (None, _) => format!("{policy} is about {whose}, and no rule allows it"),
+        (Some(rule), Verdict::Allow) => format!("{policy}, rule {rule}, allows this {traffic}"),
+        (Some(rule), Verdict::Deny) => format!("{policy}, rule {rule}, denies this {traffic}"),
+        (None, _) => format!("{policy} restricts {traffic}, and no rule allows it"),
     }
 }
 

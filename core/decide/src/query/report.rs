@@ -1,14 +1,16 @@
 //! Builds the reports that CLI commands such as `tartan nodes` and `tartan status` show, and the result of a CNI ADD.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use tartan_api::cni::{Added, AddedIp, AddedRoute, Interface};
 use tartan_api::verb::{
-    DeniedRow, EndpointRow, IpamRow, NetworkStatus, NextHopRow, NodeRow, PeerHealth, PeerRow,
-    RejectedPathRow, RouteRow, UplinkStatus,
+    ClusterEndpointRow, DeniedRow, EndpointRow, IpamRow, NetworkStatus, NextHopRow, NodeRow, PeerHealth,
+    PeerRow, RejectedPathRow, RouteRow, UplinkStatus,
 };
 use tartan_dataplane::{NextHop, Route, Row, Rows};
-use tartan_model::{AttachmentKey, Cidr, Endpoint, NetworkName, Node, NodeId, Path, PodName};
+use tartan_model::{AttachmentKey, Cidr, Endpoint, HealthState, NetworkName, Node, NodeId, Path, PodName};
+use tartan_objects::label::Labels;
 use tartan_objects::network::Network;
 use tartan_objects::object::ObjectKey;
 
@@ -23,11 +25,16 @@ pub struct ProbeSummary {
     pub health: PeerHealth,
     /// The round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
+    /// The fraction of recent probes without an answer.
+    pub loss: Option<f64>,
+    /// The size of the largest packet that passes.
+    pub path_mtu: Option<u16>,
     /// A description of the problem, if there is one.
     pub reason: Option<String>,
 }
 
-/// Returns the rows of `tartan nodes`. `alive` returns true for a node that is renewing its lease.
+/// Returns the rows of `tartan nodes`. `alive` returns true for a node that is renewing its lease. The caller adds the
+/// nodes' health.
 pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeRow> {
     let row = |node: &Node| NodeRow {
         name: node.name.clone(),
@@ -39,6 +46,9 @@ pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeR
         calls_pods_from: world.ipam.sources_of(&node.id, &world.networks),
         labels: world.objects.node_labels(node),
         knows: node.knows,
+        alive_known: true,
+        state: HealthState::Unknown,
+        conditions: Vec::new(),
     };
     sorted(world.peers.all().map(row).collect(), |row: &NodeRow| row.name.clone())
 }
@@ -52,9 +62,9 @@ pub fn report_peers(
 ) -> Vec<PeerRow> {
     let own = world.local.node();
     let rows = world.peers.iter().map(|peer| {
-        let ProbeSummary { health, rtt_ms, reason } = probed(peer);
+        let ProbeSummary { health, rtt_ms, loss, path_mtu, reason } = probed(peer);
         let row = report_peer(world, own.as_ref(), peer, since(&peer.id));
-        PeerRow { health, rtt_ms, reason, ..row }
+        PeerRow { health, reachable: health == PeerHealth::Works, rtt_ms, loss, path_mtu, reason, ..row }
     });
     sorted(rows.collect(), |row: &PeerRow| row.node.clone())
 }
@@ -97,7 +107,12 @@ fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<Str
         reason: None,
         via: None,
         since: since.filter(|_| worst.is_some()),
+        rejected_paths: blocked.clone(),
         blocked,
+        encrypted: cipher.is_some(),
+        reachable: false,
+        loss: None,
+        path_mtu: None,
         blocks: all_blocks_of(world, &peer.id),
     }
 }
@@ -125,9 +140,39 @@ pub fn report_endpoints(
             .collect(),
         names: other_names(endpoint).to_vec(),
         host_ports: endpoint.host_ports.clone(),
+        node: world.local.name().to_string(),
+        labels: label_texts(&world.workloads.labels_of(endpoint)),
     };
     let rows = world.workloads.endpoints().map(|attached| row(&attached.endpoint)).collect();
     sorted(rows, |row: &EndpointRow| row.pod.clone())
+}
+
+/// Returns the rows of `tartan endpoints --all`.
+pub fn report_all_endpoints(world: &World) -> Vec<ClusterEndpointRow> {
+    let local = world.workloads.interfaces().map(|endpoint| ClusterEndpointRow {
+        pod: endpoint.pod.clone(),
+        node: world.local.name().to_string(),
+        network: endpoint.network.clone(),
+        addresses: endpoint.addresses.clone(),
+        labels: label_texts(&world.workloads.labels_of(endpoint)),
+        container: endpoint.key.container.clone(),
+        interface: endpoint.interface().clone(),
+    });
+    let remote =
+        world.workloads.remote_endpoints(&world.networks, &world.ipam).map(|remote| ClusterEndpointRow {
+            pod: remote.pod.clone(),
+            node: world.peers.name_of(&remote.node),
+            network: remote.network.clone(),
+            labels: label_texts(remote.labels),
+            container: remote.key.container.clone(),
+            interface: remote.key.interface.clone(),
+            addresses: remote.addresses,
+        });
+    sorted(local.chain(remote).collect(), |row: &ClusterEndpointRow| row.pod.clone())
+}
+
+fn label_texts(labels: &Labels) -> BTreeMap<String, String> {
+    labels.iter().map(|(key, value)| (key.as_str().to_owned(), value.as_str().to_owned())).collect()
 }
 
 /// Returns the rows of `tartan ipam`, one for each block.

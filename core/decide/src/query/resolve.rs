@@ -73,7 +73,9 @@ fn party_addresses(world: &World, party: &Party) -> Result<Vec<IpAddr>, ExplainE
             let addresses = addresses_of_pod(world, pod);
             if !addresses.is_empty() {
                 Ok(addresses)
-            } else if world.networks.iter().all(|network| network.policy) {
+            } else if world.networks.iter().all(|network| network.policy)
+                || world.peers.iter().all(|peer| peer.health.is_some())
+            {
                 Err(ExplainError::NoPod(pod.clone()))
             } else {
                 Err(ExplainError::NoLocalPod(pod.clone()))

@@ -21,6 +21,7 @@ fn node(number: u8) -> Node {
         sleeve: None,
         unreachable: None,
         knows: 0,
+        health: None,
     }
 }
 

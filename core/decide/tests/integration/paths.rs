@@ -33,6 +33,7 @@ fn node(n: u8, addresses: &[&str]) -> Node {
         sleeve: None,
         unreachable: None,
         knows: 0,
+        health: None,
     }
 }
 
@@ -278,7 +279,8 @@ fn traffic_falls_back_to_sleeve_while_vxlan_fails() {
     let by_sleeve = "route 10.244.2.0/24 dev tartan-sl src 10.244.1.0";
     assert_eq!(routes(&world), [by_sleeve, &format!("{by_vxlan} metric 8411")]);
     assert_eq!(rows(&world, &["fdb"]).len(), 1, "VXLAN stays configured for probes and recovery");
-    let why = "vxlan: n2 does not answer through it; let UDP to port 8472 pass between the nodes";
+    let why =
+        "vxlan: n2 does not answer through it; check the links, and let UDP port 8472 pass between the nodes";
     assert_eq!(peer(&world, "n2"), (Some("sleeve".into()), vec![why.into()]));
     let device = rows(&world, &["link tartan-sl"]);
     assert!(device.len() == 1 && device[0].contains(" tun ") && device[0].contains("mtu 1450"), "{device:?}");
@@ -367,7 +369,7 @@ fn encryption_uses_vxlan_with_ipsec_or_falls_back_to_sleeve() {
     // ESP is a separate IP protocol, which many firewalls block even if they allow UDP.
     set_fault(&mut world, Path::Vxlan, Some(PathFault::NoAnswer));
     assert_eq!(row(&world), (Path::Sleeve, true, cipher, vec![direct(), "PathNotAnswering".into()]));
-    let why = "vxlan: n2 does not answer through it; let IP protocol 50 (ESP) pass between the nodes";
+    let why = "vxlan: n2 does not answer through it; check the links, and let IP protocol 50 (ESP) pass between the nodes";
     assert_eq!(peer(&world, "n2").1[1], why);
     set_fault(&mut world, Path::Vxlan, None);
     let no_ipsec = Some("n2 has no ESP".to_owned());

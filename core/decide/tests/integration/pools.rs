@@ -29,6 +29,7 @@ fn node(number: u8, address: &str) -> Node {
         sleeve: None,
         unreachable: None,
         knows: 0,
+        health: None,
     }
 }
 

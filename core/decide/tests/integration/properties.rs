@@ -211,7 +211,7 @@ proptest! {
     /// After the agent has published its decisions, the store contains exactly the local pods in networks with policy
     /// enabled, and the Docker and podman containers that are not waiting for their labels.
     #[test]
-    fn only_endpoints_needed_by_other_nodes_are_published(updates in update_sequence(60)) {
+    fn endpoints_are_published_once_their_labels_are_known(updates in update_sequence(60)) {
         let mut world = world();
         for update in updates {
             let _ = world.apply(update);
@@ -226,11 +226,8 @@ proptest! {
         for n in 0..6 {
             let attached = world.workloads.endpoint(&key(n)).filter(|attached| attached.phase != Phase::Leaving);
             let expected = attached.filter(|attached| {
-                let container = attached.endpoint.container.as_ref();
-                world.networks.get(&attached.endpoint.network).is_some_and(|network| match container {
-                    Some(container) => !(container.awaits_labels && network.policy),
-                    None => network.policy,
-                })
+                let awaits_labels = attached.endpoint.container.as_ref().is_some_and(|it| it.awaits_labels);
+                world.networks.get(&attached.endpoint.network).is_some_and(|network| !(awaits_labels && network.policy))
             });
             let addresses = world.workloads.published(&key(n)).map(|published| &published.addresses);
             prop_assert_eq!(addresses, expected.map(|attached| &attached.endpoint.addresses));

@@ -375,7 +375,11 @@ fn explain_reports_pass_rule() {
     apply_batch(&mut world, [policy("ingress: [{action: Pass}]")]);
     let explanation = explain(&world, None);
     assert_eq!(explanation.verdict, Verdict::Allow);
-    assert!(explanation.reason.contains("rule 0, passes it on"), "{}", explanation.reason);
+    assert!(
+        explanation.reason.contains("rule 0, passes this ingress to web to the next tier"),
+        "{}",
+        explanation.reason
+    );
 }
 
 #[test]

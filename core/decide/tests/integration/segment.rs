@@ -37,6 +37,7 @@ fn node(n: u8) -> Node {
         sleeve: Some(SLEEVE),
         unreachable: Some(Vec::new()),
         knows: 0,
+        health: None,
     }
 }
 

@@ -102,7 +102,8 @@ mod tests {
                 labels: written.labels().clone(),
                 sleeve: None,
                 unreachable: None,
-                knows: 0,
+                knows: tartan_model::KNOWN_KINDS,
+                health: Some(Box::default()),
             },
             pod_cidrs: written.pod_cidrs(),
             bgp: written.bgp(),
@@ -111,8 +112,12 @@ mod tests {
         let calico = state.calico_node().unwrap();
         assert_eq!(calico.spec.bgp.as_number.map(u32::from), Some(64600));
         assert!(calico.spec.bgp.route_reflector_cluster_id.is_some());
-        let read: NodeState = serde_json::from_value(serde_json::to_value(&state).unwrap()).unwrap();
+        let mut read: NodeState = serde_json::from_value(serde_json::to_value(&state).unwrap()).unwrap();
         assert_eq!(read.spec, state.spec);
+        // An older CRD would reject the health in `spec`.
+        assert!(read.spec.node.health.is_none() && read.node().health.is_some());
+        read.spec.node.knows = 3;
+        assert!(read.node().health.is_none(), "an older agent has taken over");
         assert_eq!(node(json!({})).bgp(), None);
         assert_eq!(node(json!({"projectcalico.org/ASNumber": "many"})).bgp(), None);
     }

@@ -2,12 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tartan_model::{Cidr, Node};
+use tartan_model::{Cidr, HealthSummary, Node};
 
 use super::{KubeMeta, KubeStatus};
 use crate::calico::{CalicoNode, NodeBgp};
 use crate::erased;
 use crate::network::ApiVersion;
+
+/// The annotation with the node's health. The API server would reject a new field until the CRD is upgraded, which Helm does not do.
+const HEALTH: &str = "tartan.dev/health";
+/// The first value of `knows` with that annotation. After a downgrade, the annotation is left over from the later release.
+const HEALTH_GENERATION: u32 = 4;
 
 /// What a node publishes of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,8 +54,10 @@ pub struct NodeStateSpec {
 
 impl NodeState {
     /// The object of a node that publishes this.
-    pub fn new(node: &KubeMeta, spec: NodeStateSpec) -> NodeState {
-        let metadata = KubeMeta::owned_by(node, node.name.clone()).about(spec.node.id);
+    pub fn new(node: &KubeMeta, mut spec: NodeStateSpec) -> NodeState {
+        let mut metadata = KubeMeta::owned_by(node, node.name.clone()).about(spec.node.id);
+        let health = spec.node.health.take().and_then(|health| serde_json::to_string(&health).ok());
+        metadata.annotations.extend(health.map(|health| (HEALTH.to_owned(), health)));
         NodeState {
             api_version: ApiVersion::V1alpha1,
             kind: NodeStateKind::NodeState,
@@ -58,6 +65,14 @@ impl NodeState {
             spec,
             status: KubeStatus::default(),
         }
+    }
+
+    /// Returns the node, with the health that it has published.
+    pub fn node(&self) -> Node {
+        let text =
+            self.metadata.annotations.get(HEALTH).filter(|_| self.spec.node.knows >= HEALTH_GENERATION);
+        let health = text.and_then(|text| serde_json::from_str(text).ok());
+        Node { health: health.map(HealthSummary::truncated).map(Box::new), ..self.spec.node.clone() }
     }
 
     /// What Calico would have in an object of its own about the node; None if there is nothing to say.

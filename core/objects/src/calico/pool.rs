@@ -142,7 +142,7 @@ impl Checked for IpPool {
             key: "ipipMode",
             usual: &["\"Never\""],
             treatment: Treatment::Replaced,
-            advice: "nodes use VXLAN instead, which takes 30 bytes more a packet",
+            advice: "nodes use VXLAN instead, which needs UDP port 8472 (spec.vxlan.port) between them and 30 more bytes per packet",
         },
         Unserved {
             key: "allowedUses",

@@ -97,7 +97,8 @@ impl Backend {
 
     /// Keys come from one password here, and peers from the store.
     fn encrypted(own: &mut Keys<'_>, words: &mut Vec<Word>) -> Backend {
-        let says = "encryption: required. Give every node the same password first: tartan mesh password";
+        let says =
+            "encryption: required. Give every node the same password first: tartan encryption password";
         own.word(words, "Type", says);
         for key in SETTINGS {
             if own.has(key) {

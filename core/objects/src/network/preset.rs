@@ -82,7 +82,7 @@ impl TryFrom<String> for Preset {
             "canal" => Ok(Preset::Canal),
             "calico" => Ok(Preset::Calico),
             "weave" => Ok(Preset::Weave),
-            _ => Err(NotServed::new("preset", &word, "flannel, canal, calico and weave")),
+            _ => Err(NotServed::new("preset", &word, "flannel, canal, calico or weave")),
         }
     }
 }

@@ -64,11 +64,11 @@ fn pools_that_are_none() {
 
 #[test]
 fn what_a_later_release_serves() {
-    assert_snapshot!(refused_spec("  preset: cilium"), @"net.yaml:5:11: preset cilium is not served by this release; it serves flannel, canal, calico and weave");
-    assert_snapshot!(refused_spec("  fabric: routed"), @"net.yaml:5:11: fabric routed is not served by this release; it serves overlay and bgp");
-    assert_snapshot!(refused_spec("  paths: [vxlan, ipip]"), @"net.yaml:5:18: path ipip is not served by this release; it serves direct, vxlan, sleeve and relay");
+    assert_snapshot!(refused_spec("  preset: cilium"), @"net.yaml:5:11: preset cilium is not supported; use flannel, canal, calico or weave");
+    assert_snapshot!(refused_spec("  fabric: routed"), @"net.yaml:5:11: fabric routed is not supported; use overlay or bgp");
+    assert_snapshot!(refused_spec("  paths: [vxlan, ipip]"), @"net.yaml:5:18: path ipip is not supported; use direct, vxlan, sleeve or relay");
     assert_snapshot!(refused_spec("  paths: []"), @"net.yaml:1: spec.paths: no path is allowed; name at least one");
-    assert_snapshot!(refused_spec("  encryption: always"), @"net.yaml:5:15: encryption always is not served by this release; it serves off, preferred and required");
+    assert_snapshot!(refused_spec("  encryption: always"), @"net.yaml:5:15: encryption always is not supported; use off, preferred or required");
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn an_alias_stands_for_its_anchor() {
     assert_eq!(labels(&pod), [("app", "web"), ("tier", "a"), ("zone", "a")]);
     let text = format!("{NETWORK}  preset: &word canal\n  fabric: *word\n");
     let wrong = parse("v.yaml", &text).expect_err("a mistake").to_string();
-    assert!(wrong.starts_with("v.yaml:6:11: fabric canal is not served by this release"), "{wrong}");
+    assert!(wrong.starts_with("v.yaml:6:11: fabric canal is not supported"), "{wrong}");
 }
 
 /// As `kubectl get pods` prints all pods of a large cluster.

@@ -15,6 +15,7 @@ use crate::explain::{DEFAULT_CLIENT_PORT, Flow};
 use crate::form::{Action, Endpoint, PeerMatch, Policy, PolicyId, Rule, TCP, Traffic};
 use crate::ports::ICMP;
 use crate::rulebook::count_request_rules;
+use crate::selector_words::matches_nothing;
 use crate::{Selector, waypoint};
 
 /// Maximum number of pods listed in a message.
@@ -234,10 +235,10 @@ impl Effects {
         let unmatched =
             expanded.iter().flat_map(selectors).find(|selector| !self.matching_selectors.contains(selector));
         if let Some(selector) = unmatched.and_then(|unmatched| unmatched.selector) {
-            let message = format!("matches nothing: nobody fits {selector}");
+            let message = format!("matches nothing: {}", matches_nothing(&selector));
             return Some((MATCHES_NOTHING, message, Some(selector)));
         }
-        let message = "decides no connection: rules before it do, or nobody fits all that it asks for";
+        let message = "decides no connection: earlier rules do, or nothing meets all its conditions";
         Some(("RuleNeverDecides", message.into(), None))
     }
 }
@@ -248,7 +249,7 @@ fn receives_tunnels<K: Key>(engine: &Engine<K>, pod: &Endpoint) -> bool {
 }
 
 pub(super) fn selects_no_endpoint(policy: &Policy) -> Finding {
-    let message = format!("selector {} matches no endpoint", policy.selector);
+    let message = format!("it has no effect: {}", matches_nothing(&policy.selector));
     let selector = Some(policy.selector.clone());
     Finding { policy: policy.id.clone(), rule: None, code: MATCHES_NOTHING, message, selector }
 }
@@ -259,7 +260,7 @@ pub(super) fn unmatched_rule(
     number: usize,
     selector: Selector,
 ) -> Finding {
-    let message = format!("{direction} rule {number} has a selector that matches nothing: {selector}");
+    let message = format!("{direction} rule {number}: {}", matches_nothing(&selector));
     Finding {
         policy: policy.id.clone(),
         rule: Some(number),

@@ -7,11 +7,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 use tartan_model::{Family, NodeId, Path};
 use tartan_probe::{
-    ConnectivityCheck, EchoKind, Engine, Health, Moment, PathSet, Probe, ProbeTarget, Reply, decode, encode,
+    ConnectivityCheck, Echo, EchoKind, Engine, Health, Moment, PathSet, Probe, ProbeTarget, Reply, decode,
+    encode,
 };
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0));
 const FULL: u32 = 1450;
+const NARROW: u16 = 1250;
 
 fn id(number: u32) -> NodeId {
     let [a, b, c, d] = number.to_be_bytes();
@@ -30,6 +32,7 @@ fn lane(number: u32) -> ProbeTarget {
         remote: remote(number),
         full: FULL.try_into().unwrap(),
         device: None,
+        underlay: None,
     }
 }
 
@@ -44,7 +47,10 @@ enum Wire {
     Whole,
     Cut,
     OneWay,
+    /// Packets of up to [`NARROW`] bytes pass.
     Narrow,
+    /// This percentage of the round trips fails.
+    Lossy(u64),
 }
 
 /// An engine on a wire made of data; every step is 10 ms.
@@ -56,6 +62,9 @@ struct World {
     answers: Vec<(Moment, Reply)>,
     nonce: u64,
     sent: u64,
+    /// The number of full-sized probes among them.
+    large: u64,
+    random: u64,
 }
 
 impl World {
@@ -73,6 +82,8 @@ impl World {
             answers: Vec::new(),
             nonce: 0,
             sent: 0,
+            large: 0,
+            random: 1,
         }
     }
 
@@ -82,9 +93,13 @@ impl World {
 
     fn take(&mut self, probe: &Probe) {
         self.sent += 1;
+        self.large += u64::from(probe.length.is_some());
+        // A linear congruential generator (Knuth, MMIX).
+        self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         let passes = match self.wires[&probe.remote] {
             Wire::Whole => true,
-            Wire::Narrow => probe.length.is_none(),
+            Wire::Lossy(percent) => (self.random >> 33) % 100 >= percent,
+            Wire::Narrow => probe.length.is_none_or(|length| length <= NARROW),
             Wire::Cut | Wire::OneWay => false,
         };
         if passes {
@@ -111,7 +126,9 @@ impl World {
                     .filter(|(_, wire)| **wire != Wire::Cut)
                     .map(|(from, _)| *from)
                     .collect();
-                heard.into_iter().for_each(|from| self.engine.heard(from, PathSet::default(), now));
+                let (kind, lossy) = (EchoKind::Request, PathSet::default());
+                let echo = Echo { kind, id: 0, sequence: 0, nonce: 0, lossy, is_padded: false };
+                heard.into_iter().for_each(|from| self.engine.heard(from, &echo, now));
             }
             if self.engine.due().is_some_and(|due| due <= now) {
                 let nonce = &mut self.nonce;
@@ -155,6 +172,10 @@ proptest! {
         world.rest(5);
         prop_assert_eq!(world.engine.health(&id(0)), Health::Works);
         world.run(Duration::from_millis(phase * 10), |_| false);
+        // Without traffic, large packets are tested less often.
+        if wire == Wire::Narrow {
+            world.engine.used(id(0), world.now + SOON, world.now + SOON);
+        }
         world.wire(0, wire);
         let told = world.run(SOON, |engine| engine.health(&id(0)) == health);
         prop_assert!(told.is_some(), "{:?}", world.engine.health(&id(0)));
@@ -190,6 +211,9 @@ proptest! {
         world.delay = Duration::from_millis(delay);
         world.rest(5);
         world.run(Duration::from_millis(phase * 10), |_| false);
+        if wire == Wire::Narrow {
+            [0, 1000].into_iter().for_each(|packets| world.engine.uplink_sent(packets, world.now));
+        }
         world.wire(number, wire);
         let told = world.run(SOON, |engine| engine.health(&id(number)) == health);
         prop_assert!(told.is_some(), "{:?}", world.engine.health(&id(number)));
@@ -217,6 +241,44 @@ proptest! {
         if dead == 0 {
             prop_assert!(world.sent <= 10 * 2 * (19 + most) + 2 * (19 + most), "{} probes", world.sent);
         }
+    }
+
+    #[test]
+    fn an_idle_path_that_loses_large_packets_is_found_within_30_seconds_and_measured(idle in 3u64..60) {
+        let mut world = World::new(1);
+        world.rest(idle);
+        world.wire(0, Wire::Narrow);
+        prop_assert!(world.run(Duration::from_secs(30), |engine| engine.health(&id(0)) == Health::LargeLost).is_some());
+        let is_measured = |engine: &Engine| engine.report(&id(0)).all(|target| target.path_mtu == Some(NARROW));
+        prop_assert!(world.run(SOON, is_measured).is_some());
+    }
+
+    #[test]
+    fn a_lossy_path_is_measured_and_recovers(random: u64) {
+        let mut world = World { random, ..World::new(1) };
+        world.rest(5);
+        world.wire(0, Wire::Lossy(36));
+        prop_assert!(world.run(Duration::from_secs(60), |engine| engine.lossy() == [id(0)]).is_some());
+        let mut losses = Vec::new();
+        for _ in 0..60 {
+            world.rest(1);
+            losses.extend(world.engine.report(&id(0)).filter(|target| target.is_lossy).map(|target| u64::from(target.loss)));
+        }
+        let mean = losses.iter().sum::<u64>() / losses.len() as u64;
+        prop_assert!(losses.len() > 40 && (22..52).contains(&mean), "{losses:?}");
+        world.wire(0, Wire::Whole);
+        let is_clean = |engine: &Engine| engine.report(&id(0)).all(|target| target.loss == 0 && !target.is_lossy);
+        prop_assert!(world.run(Duration::from_secs(8), is_clean).is_some());
+    }
+
+    #[test]
+    fn a_short_outage_is_not_loss(millis in 100u64..3000) {
+        let mut world = World::new(1);
+        world.rest(5);
+        world.wire(0, Wire::Cut);
+        world.run(Duration::from_millis(millis), |_| false);
+        world.wire(0, Wire::Whole);
+        prop_assert!(world.run(Duration::from_secs(10), |engine| !engine.lossy().is_empty()).is_none());
     }
 
     #[test]
@@ -265,17 +327,18 @@ proptest! {
             sent += probes.len();
             for probe in probes {
                 let place = wires.iter().enumerate().position(|(number, _)| remote(number as u32) == probe.remote).unwrap();
-                if wires[place].0 == Wire::Narrow && probe.length.is_none() {
+                if wires[place].0 == Wire::Narrow && probe.length.is_none_or(|length| length <= NARROW) {
                     survey.answered(Reply { from: probe.remote, nonce: probe.nonce }, now + Duration::from_millis(1));
                 }
             }
             now = survey.due(now);
             prop_assert!(now < Duration::from_secs(10));
         }
-        prop_assert!(sent <= 6 * wires.len());
+        prop_assert!(sent <= 64 * wires.len());
         for row in survey.into_rows() {
             let narrow = wires[row.whose as usize].0 == Wire::Narrow;
-            prop_assert!(row.asked && row.full.is_none() && row.small.is_some() == narrow);
+            prop_assert!(row.sent > 0 && row.full.is_none() && row.small.is_some() == narrow);
+            prop_assert_eq!(row.path_mtu, narrow.then_some(NARROW));
         }
     }
 }
@@ -312,6 +375,49 @@ fn without_any_chance_no_two_probes_are_one() {
         .collect();
     let different: std::collections::BTreeSet<&u64> = nonces.iter().collect();
     assert!(nonces.len() > 3 && different.len() == nonces.len(), "{nonces:?}");
+}
+
+#[test]
+fn an_idle_path_gets_one_small_probe_a_second_and_few_large_ones() {
+    let mut world = World::new(1);
+    world.rest(5);
+    (world.sent, world.large) = (0, 0);
+    world.rest(260);
+    assert!(
+        (259..=261).contains(&world.sent) && (9..=10).contains(&world.large),
+        "{} {}",
+        world.sent,
+        world.large
+    );
+}
+
+#[test]
+fn a_ping_of_the_underlay_tells_a_blocked_port_from_a_dead_link() {
+    for (underlay, host_answers) in [(Wire::Whole, true), (Wire::Cut, false)] {
+        let mut world = World::new(1);
+        world.engine.set(
+            id(0),
+            vec![ProbeTarget { underlay: Some((LOCAL, remote(9))), ..lane(0) }],
+            Moment::ZERO,
+        );
+        world.wire(9, underlay);
+        world.rest(5);
+        world.wire(0, Wire::Cut);
+        world.run(SOON, |engine| engine.health(&id(0)) == Health::Dead).unwrap();
+        assert_eq!(world.engine.report(&id(0)).next().unwrap().host_answers, Some(host_answers));
+    }
+}
+
+#[test]
+fn the_round_trip_is_that_between_sending_and_the_kernels_receipt() {
+    let mut engine = Engine::new();
+    engine.set(id(0), vec![lane(0)], Moment::ZERO);
+    let (tick, delay, rtt) = (Duration::from_secs(1), Duration::from_millis(4), Duration::from_micros(120));
+    for probe in engine.tick(tick, &mut || 7) {
+        engine.sent(&probe, tick + delay);
+        engine.answered(Reply { from: probe.remote, nonce: probe.nonce }, tick + delay + rtt);
+    }
+    assert_eq!(engine.report(&id(0)).next().unwrap().rtt, Some(rtt));
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use tartan_model::{IfName, NodeId, Path, PathFault};
-use tartan_probe::{Engine, Moment, PathSet, Probe, ProbeTarget, Reply};
+use tartan_model::{Family, IfName, NodeId, Path, PathFault};
+use tartan_probe::{Engine, Moment, PathSet, Probe, ProbeTarget, Reply, decode, encode};
 
 const STEP: Duration = Duration::from_millis(10);
 
@@ -51,6 +51,7 @@ impl Node {
             remote: other,
             full: 1450.try_into().unwrap(),
             device,
+            underlay: None,
         };
         let mut targets = vec![target(self.path(), None)];
         if self.path() == Path::Sleeve {
@@ -127,7 +128,7 @@ impl Pair {
         }
         let (from, now) = (self.nodes[at].address, self.now);
         let other = &mut self.nodes[1 - at];
-        other.engine.heard(from, probe.lossy, now);
+        other.engine.heard(from, &decode(Family::Ipv4, &encode(probe, 0)).unwrap(), now);
         if other.passes(other.path(), is_large) {
             let reply = Reply { from: other.address, nonce: probe.nonce };
             self.nodes[at].engine.answered(reply, now);
@@ -156,6 +157,8 @@ fn both_leave_a_path_that_loses_packets_in_one_direction() {
 fn a_path_that_loses_large_packets_is_left_too() {
     let mut pair = Pair::new();
     pair.nodes[1].wire = Wire::Narrow;
+    let traffic = pair.now + Duration::from_secs(1);
+    pair.nodes[1].engine.used(NodeId::from_bytes([1; 16]), traffic, traffic);
     let left = pair.run_until(3, |pair| pair.faults().iter().all(Option::is_some));
     assert!(left.is_some(), "{:?}", pair.faults());
     assert!(pair.faults().contains(&Some(PathFault::LargePacketsLost)), "{:?}", pair.faults());

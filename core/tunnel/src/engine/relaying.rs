@@ -84,8 +84,9 @@ impl Engine {
     fn next_hop(&self, from: usize, header: &Header) -> Option<SocketAddr> {
         let at = self.numbered(header.destination)?;
         let peer = self.peers.get(at)?;
-        let next = match peer.relay() {
-            Some(relay) => self.position(&relay)?,
+        // If the sender is this node's own relay, the straight path is the only one left, even if it is lossy.
+        let next = match peer.relay().and_then(|relay| self.position(&relay)).filter(|relay| *relay != from) {
+            Some(relay) => relay,
             None => Some(at).filter(|_| peer.path.is_alive() != Some(false))?,
         };
         let next = self.peers.get(next).filter(|_| next != from)?;

@@ -14,6 +14,13 @@ use crate::{DropReason, Moment};
 /// How often a peer is asked straight at least while other nodes pass datagrams on to it.
 const STRAIGHT_AGAIN: Duration = Duration::from_secs(4);
 
+/// The interval between searches for a relay while the straight path is lossy.
+const RELAY_SEARCH: Duration = Duration::from_secs(1);
+/// The pause in that search after a relay turned out to be no better.
+const RELAY_PAUSE: Duration = Duration::from_secs(60);
+/// A relay is kept only if its loss is this many percentage points below that of the straight path.
+const RELAY_GAIN: u8 = 15;
+
 /// A datagram and its address.
 type Sent = (SocketAddr, Vec<u8>);
 
@@ -27,12 +34,19 @@ impl Peer {
             let (is_detour_lost, sizes) = tick(&mut detour.path, now);
             is_lost |= is_detour_lost;
             probes.extend(self.ask(&sizes, self.token ^ detour.token(), &way, now));
-            if detour.path.is_alive() != Some(false) {
+            let losses = detour.path.loss().zip(self.path.loss());
+            if losses.is_some_and(|(relayed, straight)| relayed + RELAY_GAIN > straight) {
+                self.relay_search_at = now + RELAY_PAUSE;
+            } else if detour.path.is_alive() != Some(false) {
                 self.path.begin_by(now + STRAIGHT_AGAIN);
                 self.detour = Some(detour);
             }
         }
-        (probes, is_lost && self.may_be_relayed() && self.is_cut_off())
+        let is_searching = self.wants_better_path() && now >= self.relay_search_at;
+        if is_searching {
+            self.relay_search_at = now + RELAY_SEARCH;
+        }
+        (probes, self.may_be_relayed() && (is_searching || is_lost && self.is_cut_off()))
     }
 
     /// Asks through other nodes, each with its way and the largest datagram that the link to it takes.
@@ -58,7 +72,7 @@ impl Peer {
         let through = probe.token ^ self.token;
         if through == 0 {
             self.path.on_answer(probe.size, probe.sent, now);
-            if self.path.lost() == 0 {
+            if self.is_straight_good() {
                 self.detour = None;
             }
             return Ok(());
@@ -69,10 +83,23 @@ impl Peer {
         }
         let asked = self.asked.iter().position(|detour| detour.token() == through);
         let asked = asked.ok_or(DropReason::Forged)?;
-        if self.is_cut_off() {
-            self.detour = Some(self.asked.swap_remove(asked));
+        if self.is_cut_off() || self.wants_better_path() {
+            let mut detour = self.asked.swap_remove(asked);
+            if self.path.loss().is_some() {
+                detour.path.measure_loss(now);
+            }
+            self.detour = Some(detour);
         }
         Ok(())
+    }
+
+    /// Returns true if the straight path answered its last round and is not lossy.
+    pub(super) fn is_straight_good(&self) -> bool {
+        self.path.lost() == 0 && self.path.loss().is_none()
+    }
+
+    fn wants_better_path(&self) -> bool {
+        self.path.loss().is_some() && self.detour.is_none()
     }
 
     /// Whether the last round had no answer by any way in use.

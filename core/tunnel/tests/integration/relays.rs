@@ -74,6 +74,29 @@ fn another_node_takes_over_from_one_that_dies() {
 }
 
 #[test]
+fn a_lossy_link_is_left_for_a_relay_until_it_recovers() {
+    let mut net = Net::new(3, &[], true);
+    exchange(&mut net, SECOND);
+    net.lossy.insert((0, 2));
+    exchange(&mut net, 10 * SECOND);
+    assert_eq!((net.relay(0, 2), net.relay(2, 0)), (Some(1), Some(1)));
+    assert_eq!(exchange(&mut net, 20 * SECOND).0, 0);
+    net.lossy.clear();
+    assert_eq!(exchange(&mut net, 10 * SECOND).0, 0);
+    assert_eq!((net.relay(0, 2), net.relay(2, 0)), (None, None));
+}
+
+#[test]
+fn a_relay_that_loses_more_than_the_link_is_not_kept() {
+    let mut net = Net::new(3, &[], true);
+    exchange(&mut net, SECOND);
+    net.lossy.extend([(0, 1), (1, 2), (0, 2)]);
+    exchange(&mut net, 15 * SECOND);
+    let (lost, _) = exchange(&mut net, 30 * SECOND);
+    assert!(lost < 60_000 / 4, "{lost} of 60,000; the link loses a fifth, and the relay more than a third");
+}
+
+#[test]
 fn the_nearest_node_passes_packets_on() {
     for far in [1, 2] {
         let mut net = Net::new(4, &[], true);

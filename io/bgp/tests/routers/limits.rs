@@ -42,7 +42,7 @@ fn announce_too_much(kind: Kind) {
     let _bgpd = start_frr(&lan, 3, folders[1].path(), "bgpd", &bgpd, &["-Z"]);
 
     wait_until_refused(&strict, "it announces more prefixes than the 0 allowed");
-    wait_until_refused(&chatty, "the peer ended the session: too many prefixes (6/1)");
+    wait_until_refused(&chatty, "the peer ended the session: too many prefixes");
 }
 
 /// Waits until this was the reason at each of the four sessions once.

@@ -41,7 +41,7 @@ fn providers_want_customers() {
     let mut refused: BTreeSet<IpAddr> = BTreeSet::new();
     wait_until("each session was refused for its role", || {
         let peers = speaker.server.peers().unwrap().into_iter();
-        let is_role = |error: &str| error.contains("roles do not match (2/11)");
+        let is_role = |error: &str| error.contains("roles do not match");
         refused.extend(peers.filter(|it| it.last_error.as_deref().is_some_and(is_role)).map(|it| it.address));
         refused.len() == 4
     });

@@ -33,7 +33,7 @@ fn without_a_server_every_call_fails_in_time_and_says_so() {
         let begin = Instant::now();
         let error = store.get("a").unwrap_err();
         let source = std::error::Error::source(&error).unwrap().to_string();
-        let told = if hang { "does not answer within" } else { "cannot be reached" };
+        let told = if hang { "does not answer within" } else { ": connection refused" };
         assert!(source.contains(told), "{source}");
         assert!(begin.elapsed() < CEILING, "{:?}", begin.elapsed());
         assert!(store.leases().is_err());

@@ -187,8 +187,5 @@ fn a_file_where_the_folder_should_be_is_told_with_its_cause() {
     fs::write(&place.file, "").unwrap();
     let error = refusal(&place.file.join("tartan.db"));
     assert!(matches!(error, OpenError::System { .. }), "{error:?}");
-    assert_eq!(
-        error.to_string(),
-        format!("{} cannot be opened: mend the cause, or name another file as `store`", place.file.display())
-    );
+    assert_eq!(error.to_string(), format!("cannot open {} (the setting `store`)", place.file.display()));
 }

@@ -37,7 +37,11 @@ fn policies_hold_for_terminating_pods_and_take_those_of_the_host_for_their_node(
         assert_eq!(verdicts(), [true, false, false]);
         let lab = agents.name().to_string();
         let words = ["--lab", &lab, "--node", "n2", "explain", "default/of-host", "default/web:80"];
-        assert!(run_program("tartan", words).stderr.contains("knows no pod default/of-host"));
+        assert!(run_program("tartan", words).stderr.contains("no pod default/of-host"));
+        wait_until("each node has read the other's health from the API", CATCH_UP, || {
+            let nodes = run_program("tartan", ["--lab", &lab, "--node", "n2", "nodes", "-o", "json"]).json();
+            nodes.as_array().unwrap().iter().all(|node| node["state"] == "healthy")
+        });
 
         refused_add_names_the_apis_answer(agents);
     });

@@ -96,6 +96,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         sleeve: None,
         unreachable: None,
         knows: KNOWN_KINDS,
+        health: None,
     };
     let state = NodeState::new(&owner.metadata, NodeStateSpec { node, pod_cidrs: vec![range], bgp: None });
     client.apply(&custom("nodestates"), name, &state)?;

@@ -42,7 +42,9 @@ fn a_reflector_that_no_bgp_peer_names_is_cut_off_and_says_so() {
     wait_until("n1 knows why nobody answers", SOON, || {
         condition(&lab, "n1", "Isolated").contains("(n2): no BGP session with n2: ")
     });
-    let explained = lab.ask("n1", &["explain", "p1", "p2:80"]);
+    let explained = lab.verb("n1", &["explain", "p1", "p2:80", "-o", "json"]);
+    assert_eq!(explained.code, 1);
+    let explained = explained.json();
     let problem = explained["problem"].as_str().unwrap_or_default();
     assert!(problem.starts_with("no BGP session with n2: "), "{explained}");
 

@@ -36,7 +36,7 @@ fn metrics_and_answers_follow_the_sessions() {
     wait_until("n1 speaks with both others", SOON, || is_so(&complete));
     assert_complete(&socket(&lab, "n1"), "tartan_bgp_");
     plans_name_the_learned_routes_that_go(&lab);
-    let explain = || lab.ask("n1", &["explain", "p1", "p2:80"]);
+    let explain = || lab.verb("n1", &["explain", "p1", "p2:80", "-o", "json"]).json();
     wait_until("the learned route is explained", SOON, || explain()["route"]["sources"][0].is_string());
     let fine = explain();
     assert_eq!((&fine["problem"], &fine["mtu"]), (&Value::Null, &1500.into()), "{fine}");

@@ -9,8 +9,14 @@
 
 mod apart;
 mod bgp;
+mod cluster;
+mod discarded;
+mod forecasts;
+mod measurements;
 mod metrics;
 mod segment;
+mod terminal;
+mod verbs;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tartan_scenarios::metrics::{get, samples};
-use tartan_scenarios::{CROWD_POOLS, Lab, figures, holds_within, run_command, wait_until};
+use tartan_scenarios::{CROWD_POOLS, Lab, Run, figures, holds_within, run_command, wait_until};
 
 /// How long it is waited for until what is wrong is told, or what is right again: the goal is 3 s, the machine may be busy.
 const TOLD: Duration = Duration::from_secs(15);
@@ -39,6 +45,52 @@ fn lab(args: &[&str]) -> Lab {
         watch(&lab, &node);
     }
     lab
+}
+
+/// Brings up a lab with these options.
+#[track_caller]
+fn up(options: &str) -> Lab {
+    Lab::up("t-health", &options.split(' ').collect::<Vec<_>>())
+}
+
+/// Runs a verb on `n1`.
+fn on_n1(lab: &Lab, words: &str) -> Run {
+    lab.verb("n1", &words.split(' ').collect::<Vec<_>>())
+}
+
+/// Runs a verb on `n1` with a file of objects.
+fn with_file(lab: &Lab, words: &str, objects: &str) -> Run {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), objects).unwrap();
+    on_n1(lab, &format!("{words} -f {}", file.path().display()))
+}
+
+/// Returns true if a run has this exit code, and has printed all of these texts.
+fn has(run: &Run, code: i32, texts: &[&str]) -> bool {
+    run.code == code && texts.iter().all(|text| run.stdout.contains(text) || run.stderr.contains(text))
+}
+
+#[track_caller]
+fn assert_has(run: &Run, code: i32, texts: &[&str]) {
+    assert!(has(run, code, texts), "expected exit code {code} and {texts:?}:\n{}{}", run.stdout, run.stderr);
+}
+
+/// Repeats a verb on `n1` until it has this exit code and prints all of these texts.
+#[track_caller]
+fn eventually(lab: &Lab, words: &str, code: i32, texts: &[&str]) -> Run {
+    let mut run = on_n1(lab, words);
+    holds_within(3 * TOLD, || {
+        has(&run, code, texts) || {
+            run = on_n1(lab, words);
+            false
+        }
+    });
+    assert_has(&run, code, texts);
+    run
+}
+
+fn log(lab: &Lab, node: &str) -> String {
+    fs::read_to_string(lab.file(node, "tartand.log")).unwrap()
 }
 
 fn nodes(lab: &Lab) -> Vec<String> {
@@ -213,7 +265,7 @@ fn readiness_follows_the_ways_and_the_store() {
     // Only what it sends is lost, which is not this node's doing.
     fault(&lab, "one-way n1 n2");
     wait_until("it is said whose firewall it may be", TOLD, || {
-        unready().1.contains("(n2), but probes from there arrive; look at the firewall there")
+        unready().1.contains("but its own probes arrive (one way); check the firewall of the other node")
     });
     heal(&lab);
     wait_until("it is ready again", TOLD, || unready().0 == 200);
@@ -268,8 +320,9 @@ fn a_bundle_holds_what_helps_and_no_secret() {
         command.args(["--lab", lab.name(), "--node", "n1", "bundle"]).arg(&file);
         let run = run_command(command.env("TARTAN_ETCD_PASSWORD", "planted-env"));
         assert_eq!(fs::metadata(&file).map_or(0, |file| file.permissions().mode()) & 0o777, 0o600, "{run:?}");
-        let text = Command::new("tar").arg("-xzOf").arg(&file).output().expect("tar").stdout;
-        (run, String::from_utf8(text).expect("text"))
+        // The names of the files go to standard error.
+        let tar = Command::new("tar").arg("-xzvOf").arg(&file).output().expect("tar");
+        (run, String::from_utf8([tar.stderr, tar.stdout].concat()).expect("text"))
     };
     let plant = |_: &str| {
         // Also where nobody looks for them.
@@ -288,7 +341,7 @@ fn a_bundle_holds_what_helps_and_no_secret() {
     let (config, text) = plant("n1");
     let (run, content) = bundle("a.tar.gz");
     assert_eq!(run.code, 0, "{run:?}");
-    assert!(run.stdout.contains("status.json") && run.stdout.contains("kernel/ours.json"), "{run:?}");
+    assert!(content.contains("status.json") && content.contains("kernel/ours.json"), "{run:?}");
     assert!(
         !content.contains("planted"),
         "{}",
@@ -307,7 +360,7 @@ fn a_bundle_holds_what_helps_and_no_secret() {
     lab.lab(&["fault", "add", "kill", "n1"]).ok();
     let (run, content) = bundle("b.tar.gz");
     assert_eq!(run.code, 0, "{run:?}");
-    assert!(run.stdout.contains("status.json.missing"), "{run:?}");
+    assert!(content.contains("status.json.missing"), "{run:?}");
     assert!(
         content.contains("\"table\": \"route\"") && content.contains("cannot reach the agent"),
         "{content}"

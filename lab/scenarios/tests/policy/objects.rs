@@ -135,7 +135,7 @@ fn a_plan_tells_what_a_policy_would_change() {
 }
 
 #[test]
-fn nodes_tell_each_other_of_their_pods_in_networks_with_policy() {
+fn nodes_tell_each_other_of_their_pods() {
     let lab = Lab::up("t-publish", &["--nodes", "2", "--pods", "1", "--preset", "canal", "--family", "dual"]);
     for node in ["n1", "n2"] {
         wait_until("the other's pod is known", SOON, || count(&lab, node, "remote_endpoints") == 1);
@@ -172,15 +172,13 @@ fn nodes_tell_each_other_of_their_pods_in_networks_with_policy() {
     wait_until("it is gone", SOON, || count(&lab, "n2", "remote_endpoints") == 1);
     assert_eq!(pods(&lab), ["default/p1", "default/p2"]);
 
-    // Where there is no policy, nobody is told.
+    // Also without policy, for `tartan pods` and `tartan explain`.
     lab.apply(
         "default",
         "{preset: flannel, attachment: routed, pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]}",
     )
     .ok();
-    wait_until("all is taken away", SOON, || pods(&lab).is_empty());
-    lab.apply("default", "{preset: flannel, attachment: routed, policy: true, pools: [{cidr: 10.244.0.0/16}, {cidr: \"fd00:10:244::/56\"}]}").ok();
-    wait_until("they are told again", SOON, || pods(&lab) == ["default/p1", "default/p2"]);
+    assert_eq!(pods(&lab), ["default/p1", "default/p2"]);
 
     lab.verb("n1", &["node", "leave", "--force"]).ok();
     assert_eq!(pods(&lab), ["default/p2"]);

@@ -98,7 +98,7 @@ fn apply_and_plan_warn_of_a_selector_that_matches_nothing() {
         for mistyped in [only_from("wbe", &["db"]), only_from("db", &["wbe"])] {
             let warning = warnings(mistyped);
             assert!(
-                warning.starts_with("warning: NetworkPolicy") && warning.contains("\"wbe\""),
+                warning.starts_with("warning: NetworkPolicy") && warning.contains("app=wbe matches no pod"),
                 "{verb}: {warning}"
             );
         }

@@ -45,7 +45,8 @@ const BY_NFT: [&[&str]; 2] = [
 ];
 
 fn explain_blames_firewall(lab: &Lab, pod: &str, to: IpAddr) -> bool {
-    lab.verb("n1", &["explain", pod, &format!("{to}:80")]).stdout.contains("a firewall of this node")
+    let explained = lab.verb("n1", &["explain", pod, &format!("{to}:80")]);
+    explained.code == 1 && explained.stdout.contains("node n1: ") && explained.stdout.contains("let it pass")
 }
 
 #[test]

@@ -315,7 +315,8 @@ impl NodeKernel for FakeKernel {
             _ => None,
         });
         let best = routes.max_by_key(|route| (route.dst.length(), Reverse(route.metric)))?;
-        Some(RouteMatch { link: best.links().next().cloned(), dst: best.dst, table: 254 })
+        let gateway = best.next_hops().first().map(|hop| hop.gateway);
+        Some(RouteMatch { link: best.links().next().cloned(), gateway, dst: best.dst, table: 254 })
     }
 
     fn rule_to(&mut self, _: Family, _: u32) -> Option<u32> {

@@ -42,7 +42,8 @@ pub(super) fn all(
 
 fn no_password(file: &Path, failure: Option<&str>) -> String {
     let file = file.display();
-    let advice = format!("copy it from another node, or make the first one: tartan mesh password {file}");
+    let advice =
+        format!("copy it from another node, or make the first one: tartan encryption password {file}");
     match failure {
         Some(failure) => format!("the mesh waits for a password: {failure}"),
         None => format!("the mesh waits for a password: {file} is missing; {advice}"),

@@ -55,6 +55,7 @@ fn peer(node: &KubeNode, family: Family) -> Option<(Node, Cidr)> {
         unreachable: None,
         // Whatever objects there are: flannel enforces no policies.
         knows: KNOWN_KINDS,
+        health: None,
     };
     Some((peer, range))
 }
@@ -122,6 +123,7 @@ mod tests {
             sleeve: None,
             unreachable: None,
             knows: KNOWN_KINDS,
+            health: None,
         };
         let found = annotations(&node, Vni::ONE);
         let device = r#"{"VNI":1,"VtepMAC":"12:12:12:12:12:12"}"#;

@@ -120,7 +120,7 @@ impl Nodes {
             }
         }
         let calico = state.as_ref().and_then(NodeState::calico_node);
-        let node = state.as_ref().map(|state| state.spec.node.clone());
+        let node = state.as_ref().map(NodeState::node);
         let new = state.map(|state| Published {
             id: state.spec.node.id,
             pod_cidrs: state.spec.pod_cidrs,

@@ -121,8 +121,11 @@ impl OwnObjects {
         let pod_cidrs = self.pod_cidrs.iter().copied().collect();
         let spec = NodeStateSpec { node, pod_cidrs, bgp: owner.bgp() };
         let wanted = NodeState::new(&owner.metadata, spec);
-        let is_same =
-            |known: &NodeState| known.spec == wanted.spec && is_as(&known.metadata, &wanted.metadata);
+        let is_same = |known: &NodeState| {
+            known.spec == wanted.spec
+                && known.node() == wanted.node()
+                && is_as(&known.metadata, &wanted.metadata)
+        };
         let is_written = self.state_object.known.as_ref().is_some_and(is_same);
         self.state_object.write(
             client,

@@ -214,6 +214,16 @@ fn living(leases: &[Lease]) -> Members {
     Members(alive.filter_map(|lease| lease.holder.parse().ok()).collect())
 }
 
+/// Returns an error with its causes. etcd's errors name the member, so the store's URL is left out.
+fn describe(error: &StoreError) -> String {
+    match error {
+        StoreError::Unavailable { store, source } if store.starts_with("etcd") => {
+            error_chain(source.as_ref())
+        }
+        _ => error_chain(error),
+    }
+}
+
 fn store_failure(error: StoreError) -> Failure {
-    failure(FailureCode::Store, format!("the store: {}", error_chain(&error)))
+    failure(FailureCode::Store, format!("the store: {}", describe(&error)))
 }

@@ -244,17 +244,20 @@ impl StoreRecovery {
         if known.digest == digest(&entry.value) {
             return false;
         }
+        // The agent compares its own entries with what it wants, and corrects them. The store may even have a newer value than
+        // the known one, from a write that waited during the outage.
+        if matches!(known.writer, EntryWriter::Agent(_)) {
+            return false;
+        }
         if is_same_file && entry.revision < known.revision {
             return true;
         }
         // Revisions of another store do not compare. This node knows best what it owns, unless a node that came since, and
         // could not know, has taken it.
         match (&known.writer, EntryKey::parse(key)) {
-            (EntryWriter::Others, _) => false,
-            (EntryWriter::Agent(_), _) => true,
             (EntryWriter::Recovery(_), Some(EntryKey::Block(_))) => Owner::read(&entry.value)
                 .is_none_or(|owner| self.known.contains_key(EntryKey::Node(owner).to_string().as_str())),
-            (EntryWriter::Recovery(_), _) => false,
+            _ => false,
         }
     }
 
@@ -408,6 +411,16 @@ mod tests {
         }
         assert_eq!(recovery.summary(), None);
         assert_eq!(list(&mut recovery, listing("b", 1, vec![])).changes.len(), 5, "now they would be gone");
+    }
+
+    #[test]
+    fn a_newer_own_entry_in_a_wiped_store_is_accepted() {
+        let mut recovery = agent();
+        let mut again = before();
+        again[1] = entry(&node(ME), b"me, with another health", 2);
+        let diff = list(&mut recovery, listing("b", 1, again.clone()));
+        assert!(diff.changes.contains(&Change::Put(again[1].clone())), "{:?}", diff.changes);
+        assert_eq!(recovery.summary(), None);
     }
 
     #[test]

@@ -45,7 +45,7 @@ impl KvCluster {
             return Err(Removal::This);
         }
         if found.is_empty() {
-            let message = format!("there is no node {node:?}; see those there are: tartan nodes");
+            let message = format!("there is no node {node:?}; list them: tartan nodes");
             return Err(Removal::Refused(failure(FailureCode::NotFound, message)));
         }
         let mut left =

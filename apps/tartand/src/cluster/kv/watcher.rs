@@ -13,13 +13,13 @@ use tartan_model::NodeId;
 use tartan_store::{Change, EntryKey, Listing, Store, StoreError};
 use tracing::{info, warn};
 
+use super::describe;
 use crate::cluster::entry::update;
 use crate::cluster::kv::barrier::{WAITS, barrier};
 use crate::cluster::kv::recovery::StoreRecovery;
 use crate::cluster::kv::writer::Write;
 use crate::cluster::kv::{PAUSE, living};
 use crate::cluster::{ClusterEvent, EventSink};
-use crate::reply::error_chain;
 
 /// A wake-up is lost when its writer is killed between its commit and the call; what it wrote is seen by then.
 const LOOK_MS: u16 = 30_000;
@@ -75,7 +75,7 @@ impl Watcher {
 
     /// Reports why there is no store, and waits a moment.
     fn wait_for_store(&mut self, error: &StoreError) -> Flow {
-        let error = error_chain(error);
+        let error = describe(error);
         // An outage may be long: each new reason is logged once.
         if self.failure.as_ref() != Some(&error) {
             warn!("the store: {error}");

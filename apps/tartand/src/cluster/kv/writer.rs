@@ -14,6 +14,7 @@ use tartan_store::{
 };
 use tracing::{info, warn};
 
+use super::describe;
 use crate::cluster::entry::{encode, update};
 use crate::cluster::kv::recovery::Restore;
 use crate::cluster::kv::refused::RefusedWrites;
@@ -23,7 +24,6 @@ use crate::cluster::{
     BarrierAck, BarrierId, ClusterCommand, ClusterEvent, EventSink, IdentityTaken, LeaveDecision,
 };
 use crate::node::Identity;
-use crate::reply::error_chain;
 
 /// What fails while the store is away, as the log says it.
 const REGISTERING: &str = "cannot register this node yet";
@@ -196,17 +196,14 @@ impl Writer {
                     self.report(ClusterEvent::NameLost(error.to_string()));
                 }
                 Err(error @ (StoreError::TooLarge { .. } | StoreError::BadKey { .. })) => {
-                    self.report(ClusterEvent::Rejected(format!(
-                        "{}; it is not written",
-                        error_chain(&error)
-                    )));
+                    self.report(ClusterEvent::Rejected(format!("{}; it is not written", describe(&error))));
                 }
                 Err(error @ StoreError::Refused { .. }) => {
                     self.set_aside(&error);
                     continue;
                 }
                 Err(error) => {
-                    let error = error_chain(&error);
+                    let error = describe(&error);
                     self.log_failure(WRITING, &error);
                     self.report(ClusterEvent::Unavailable(error));
                     return;
@@ -230,7 +227,7 @@ impl Writer {
                     self.queue.push_front(Write::Restore(vec![entry]));
                 }
             }
-            Some(write) => self.refused.add(write, error_chain(error)),
+            Some(write) => self.refused.add(write, describe(error)),
             None => {}
         }
         self.renew_in_time();
@@ -305,7 +302,7 @@ impl Writer {
         }
         let left = |BlockKey { network, block }| LeftBlock { network, block };
         let outcome = outcome.map(|freed| freed.into_iter().map(left).collect());
-        self.report(ClusterEvent::Left(outcome.map_err(|error| error_chain(&error))));
+        self.report(ClusterEvent::Left(outcome.map_err(|error| describe(&error))));
     }
 
     fn claim(&self, claim: &Claim) -> Result<(), StoreError> {
@@ -397,7 +394,7 @@ impl Writer {
                 ClusterEvent::Available
             }
             Err(error) => {
-                let reason = error_chain(error);
+                let reason = describe(error);
                 self.log_failure(RENEWING, &reason);
                 match error {
                     StoreError::Held { .. } => ClusterEvent::NameLost(error.to_string()),

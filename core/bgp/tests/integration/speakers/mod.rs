@@ -332,7 +332,7 @@ fn a_wrong_as_is_told_to_both_sides() {
     let errors = net.speakers.values().map(|speaker| speaker.peers().next().unwrap().last_error.unwrap());
     let expected = [
         "the peer is AS 65002, but AS 65099 is configured for it",
-        "the peer ended the session: wrong AS number (2/2); it expects another AS than 65002",
+        "the peer ended the session: wrong AS number; it expects another AS than 65002",
     ];
     assert_eq!(errors.collect::<Vec<_>>(), expected);
 }
@@ -538,8 +538,8 @@ proptest! {
 #[test]
 fn reasons_are_words() {
     let reason = Notification::cease(Cease::MaxPrefixes).to_string();
-    assert_eq!(reason, "too many prefixes (6/1)");
+    assert_eq!(reason, "too many prefixes");
     let hard = |data: &[u8]| Notification { code: 6, subcode: 9, data: data.into() }.to_string();
-    assert_eq!(hard(&[6, 2]), "the router was shut down (6/2), by a hard reset");
-    assert_eq!([hard(&[]), hard(&[6, 9, 6, 9])], ["hard reset (6/9)"; 2]);
+    assert_eq!(hard(&[6, 2]), "the router was shut down, by a hard reset");
+    assert_eq!([hard(&[]), hard(&[6, 9, 6, 9])], ["hard reset"; 2]);
 }

@@ -20,6 +20,9 @@ pub(crate) struct Net {
     pub(crate) nodes: Vec<Node>,
     /// Pairs that do not hear each other, the smaller first.
     pub(crate) cut: BTreeSet<(usize, usize)>,
+    /// Pairs that lose one in five datagrams at random, the smaller first.
+    pub(crate) lossy: BTreeSet<(usize, usize)>,
+    random: u64,
     /// Nodes that are far away from all others.
     pub(crate) far: BTreeSet<usize>,
     pub(crate) now: Moment,
@@ -84,6 +87,8 @@ impl Net {
         Net {
             nodes: (0..count).map(node).collect(),
             cut: cut.iter().copied().collect(),
+            lossy: BTreeSet::new(),
+            random: 1,
             far: BTreeSet::new(),
             now,
             flying: Vec::new(),
@@ -116,7 +121,10 @@ impl Net {
             let time = if self.far.contains(&at) || self.far.contains(&to) { FAR } else { STEP };
             let datagram = Datagram { arrives: now + time, to, from: address(at), ecn, bytes };
             self.sent.push(datagram.clone());
-            if !self.cut.contains(&(at.min(to), at.max(to))) {
+            self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let pair = (at.min(to), at.max(to));
+            let is_lost = self.lossy.contains(&pair) && (self.random >> 33).is_multiple_of(5);
+            if !self.cut.contains(&pair) && !is_lost {
                 self.flying.push(datagram);
             }
         }

@@ -1,0 +1,101 @@
+//! `tartan explain`: whether a connection is allowed, and whether it works.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use tartan_api::explain::{Explain, Explanation, Party, Verdict};
+use tartan_api::rpc::Request;
+use tartan_api::verb::{BgpRouteRow, NodeRow};
+use tartan_model::{Cidr, Family, NodeName, ProtocolNumber};
+
+use crate::args::{ExplainArgs, Shared, socket_in_lab};
+use crate::ask::Agent;
+use crate::suggest::{did_you_mean, with_suggestion};
+use crate::table;
+use crate::usage::Usage;
+use crate::verbs::{agent, bgp_routes, show};
+
+/// Explains a connection, and returns 1 if it is denied or known not to work.
+pub(crate) fn run(shared: &Shared, args: ExplainArgs) -> Result<ExitCode> {
+    let ExplainArgs { source, destination, namespace, protocol, family, source_port, icmp, http, probe } =
+        args;
+    let source = source.within(namespace.as_ref());
+    let destination = destination.within(namespace.as_ref());
+    let usual = ProtocolNumber(if icmp.is_some() { 1 } else { 6 });
+    let protocol = protocol.unwrap_or(usual);
+    if protocol.has_ports() && destination.port.is_none() {
+        return Err(Usage(format!("{protocol} needs a port: add it after a colon, as in web:80")).into());
+    }
+    if !protocol.has_ports() && (destination.port.is_some() || source_port.is_some()) {
+        let instead = "leave out --source-port, and the colon and what follows";
+        return Err(Usage(format!("{protocol} has no ports: {instead}")).into());
+    }
+    if icmp.is_some() && protocol.has_ports() {
+        return Err(Usage(format!("{protocol} has no types: leave out --icmp, or --protocol")).into());
+    }
+    if http.is_some() && protocol != ProtocolNumber(6) {
+        return Err(Usage("requests are made by tcp: leave out --http, or --protocol".into()).into());
+    }
+    let (port, family) = (destination.port.unwrap_or_default(), family.map(Family::from));
+    let destination = destination.party;
+    let asked = Explain { source, destination, port, protocol, family, source_port, icmp, http };
+    let agent = match shared.all_nodes() {
+        Some(cluster) => cluster.agent_of(&asked.source)?,
+        None => agent(shared)?,
+    };
+    let mut explanation =
+        agent.explain(&asked).map_err(|error| with_suggestion(error, &suggestion(&agent, &asked)))?;
+    if probe {
+        let sender = agent_of_node(shared, explanation.client_node.as_ref())?;
+        let request = Request::ExplainWithProbe(asked.clone());
+        explanation = sender.as_ref().unwrap_or(&agent).ask_if_known(&request, "sends no probes")?;
+    }
+    show(shared, &explanation, || {
+        table::explanation(&asked, &explanation, unused_route(&agent, &asked, &explanation).as_ref())
+    })?;
+    Ok(if explanation.works() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The closest route to a server outside that BGP peers announce, if the node uses none of them.
+fn unused_route(agent: &Agent, asked: &Explain, told: &Explanation) -> Option<BgpRouteRow> {
+    // Pods of this node are reached without a route to others.
+    let is_outside = matches!(asked.destination, Party::Address(_));
+    // The MTU is only known of packets that start on this node.
+    let has_way = told.path.is_some() || told.route.is_some() || told.mtu.is_none();
+    if !is_outside || has_way || told.verdict != Verdict::Allow {
+        return None;
+    }
+    // What the agent cannot say of routes is no reason to leave out what it said of policies.
+    let mut routes = bgp_routes(agent, Some(Cidr::host(told.to))).unwrap_or_default();
+    // Everybody announces default routes, and nodes use none.
+    routes.retain(|route| route.prefix.length() > 0);
+    let is_used = routes.iter().any(|route| route.best);
+    routes.into_iter().max_by_key(|route| route.prefix.length()).filter(|_| !is_used)
+}
+
+/// Returns the agent of a node, where this program can reach those of all nodes: in a lab and in Kubernetes.
+fn agent_of_node(shared: &Shared, node: Option<&NodeName>) -> Result<Option<Agent>> {
+    Ok(match (node, &shared.cluster, &shared.lab) {
+        (Some(node), Some(cluster), _) => Some(cluster.agent(Some(node.as_str()))?),
+        (Some(node), None, Some(lab)) => Some(Agent::Socket(socket_in_lab(lab, node.as_str())?)),
+        _ => None,
+    })
+}
+
+/// Suggests a name for the first end that does not exist.
+fn suggestion(agent: &Agent, asked: &Explain) -> String {
+    let suggest = |party: &Party| {
+        let (typed, known): (String, Vec<String>) = match party {
+            Party::Pod(pod) => {
+                (pod.to_string(), agent.all_endpoints().ok()?.iter().map(|row| row.pod.to_string()).collect())
+            }
+            Party::Node(node) => {
+                let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes).ok()?;
+                (node.to_string(), nodes.iter().map(|row| row.name.to_string()).collect())
+            }
+            Party::Address(_) => return None,
+        };
+        (!known.contains(&typed)).then(|| did_you_mean(&typed, &known).replace(" default/", " "))
+    };
+    suggest(&asked.source).or_else(|| suggest(&asked.destination)).unwrap_or_default()
+}

@@ -1,0 +1,37 @@
+//! Adds the fields that an older agent does not send, where their defaults would be untrue.
+
+use serde_json::{Value, json};
+use tartan_api::rpc::Request;
+
+/// Returns the answer with the missing fields derived from those that it has.
+pub(crate) fn completed(request: &Request, mut answer: Value) -> Value {
+    match request {
+        Request::Status => {
+            let state = |healthy: &Value| json!(if *healthy == true { "healthy" } else { "unhealthy" });
+            derive(&mut answer, "state", "healthy", state);
+            let mechanism = |guards: &Value| json!(if *guards == "programs" { "bpf" } else { "nftables" });
+            derive(&mut answer, "guarded_by", "guards", mechanism);
+        }
+        Request::Peers => {
+            for peer in answer.as_array_mut().into_iter().flatten() {
+                derive(peer, "encrypted", "sealed", Value::clone);
+                derive(peer, "rejected_paths", "blocked", Value::clone);
+                derive(peer, "reachable", "health", |health| json!(*health == "works"));
+            }
+        }
+        Request::Explain(_) => derive(&mut answer, "encrypted", "sealed", Value::clone),
+        Request::Plan { objects } if !objects.is_empty() && answer.get("outages").is_none() => {
+            if let Some(notes) = answer.get_mut("notes").and_then(Value::as_array_mut) {
+                notes.push(json!("the agent is of an older release, and does not forecast outages"));
+            }
+        }
+        _ => {}
+    }
+    answer
+}
+
+fn derive(object: &mut Value, field: &str, source: &str, convert: impl Fn(&Value) -> Value) {
+    if let Some((value, object)) = object.get(source).map(convert).zip(object.as_object_mut()) {
+        object.entry(field).or_insert(value);
+    }
+}

@@ -1,0 +1,41 @@
+//! Asks before a destructive command, if a user sits at a terminal. Scripts are never asked.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::{Context, Result, bail};
+
+use crate::output::{say, say_part};
+
+/// Whether to ask the user.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Prompt {
+    is_active: bool,
+}
+
+impl Prompt {
+    /// `yes` is the flag `--yes`.
+    pub(crate) fn new(yes: bool) -> Prompt {
+        Prompt { is_active: !yes && io::stdin().is_terminal() && io::stderr().is_terminal() }
+    }
+
+    /// Shows what `consequence` returns, if anything, and waits for the user's consent.
+    ///
+    /// # Errors
+    /// Fails if the user declines.
+    pub(crate) fn confirm(self, consequence: impl FnOnce() -> Option<String>) -> Result<()> {
+        let Some(consequence) = self.is_active.then(consequence).flatten() else { return Ok(()) };
+        say(format_args!("{consequence}"));
+        say_part(format_args!("Continue? [y/N] "));
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer).context("cannot read the answer")?;
+        if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+            bail!("canceled; nothing was changed");
+        }
+        Ok(())
+    }
+}
+
+/// Returns `1 pod` or `N pods`.
+pub(crate) fn pods(count: usize) -> String {
+    format!("{count} pod{}", if count == 1 { "" } else { "s" })
+}

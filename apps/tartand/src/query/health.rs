@@ -1,0 +1,260 @@
+//! The health of all nodes: this node's own, and what the others have published.
+
+use std::cell::OnceCell;
+use std::net::IpAddr;
+
+use tartan_api::verb::ConditionRow;
+use tartan_decide::{NodeFacts, query};
+use tartan_model::{CutTraffic, Family, HealthState, HealthSummary, Node, NodeCondition, NodeId};
+use tartan_probe::Health;
+
+use crate::cluster::Members;
+use crate::query::{Report, View};
+
+/// The health of the cluster as this node sees it.
+pub(crate) struct ClusterHealth<'a> {
+    view: &'a View<'a>,
+    /// The nodes whose agents run. `None` if that was not asked, or if the store is unreachable.
+    members: Option<&'a Members>,
+    /// This node's conditions, which take time to collect.
+    own: OnceCell<Vec<NodeCondition>>,
+}
+
+impl<'a> ClusterHealth<'a> {
+    pub(crate) fn new(view: &'a View<'a>, members: Option<&'a Members>) -> ClusterHealth<'a> {
+        ClusterHealth { view, members, own: OnceCell::new() }
+    }
+
+    /// Returns the summary that this node publishes. It leaves out what other nodes have reported, so that one fault does not
+    /// cause rounds of writes, and trouble with the store, which could not be published in time.
+    pub(crate) fn summary(view: &View<'_>) -> HealthSummary {
+        // Whoever reads the summary is alive, so for the reader this node is isolated if no peer answers.
+        let all = || Members(view.state.world().peers.iter().map(|peer| peer.id).collect());
+        let members = view.needs_members().then(all);
+        let mut conditions = ClusterHealth::new(view, members.as_ref()).own_conditions();
+        conditions.retain(|(report, _)| !report.is_about_store());
+        let mut conditions: Vec<NodeCondition> = conditions.into_iter().map(published).collect();
+        conditions.sort_by_key(|it| (!it.is_unhealthy, it.cuts.as_ref().is_none_or(|cuts| cuts.is_probed)));
+        HealthSummary { conditions, has_password: view.installation.has_password() }.truncated()
+    }
+
+    /// Returns this node's conditions, each with whether it makes the node unhealthy.
+    fn own_conditions(&self) -> Vec<(Report, bool)> {
+        let reasons = self.view.reasons(self.members).into_iter().map(|report| (report, true));
+        reasons.chain(self.view.troubles().into_iter().map(|report| (report, false))).collect()
+    }
+
+    fn is_down(&self, node: &NodeId) -> bool {
+        self.members.is_some_and(|members| !members.is_alive(node))
+    }
+
+    /// Returns what a peer has published, unless its agent is known to be down, or the store cannot report changes.
+    fn published(&self, node: &NodeId) -> Option<&'a HealthSummary> {
+        self.view
+            .state
+            .world()
+            .peers
+            .get(node)?
+            .health
+            .as_deref()
+            .filter(|_| !self.is_down(node) && self.view.cluster.connection().is_ok())
+    }
+
+    /// Returns the state and the conditions of a node, for `tartan nodes`.
+    pub(crate) fn of_node(&self, node: &NodeId) -> (HealthState, Vec<ConditionRow>) {
+        let own = (*node == self.view.state.world().local.id()).then(|| HealthSummary {
+            conditions: self.own_conditions().into_iter().map(published).collect(),
+            has_password: false,
+        });
+        let is_connected = self.view.is_connected(self.members.is_some());
+        let Some(summary) = own.as_ref().or_else(|| self.published(node).filter(|_| is_connected)) else {
+            return (HealthState::Unknown, Vec::new());
+        };
+        let row = |it: &NodeCondition| ConditionRow {
+            code: it.code.clone(),
+            message: it.message.clone(),
+            count: it.count,
+        };
+        let state = if is_connected { summary.state() } else { HealthState::Unknown };
+        (state, summary.conditions.iter().map(row).collect())
+    }
+
+    /// Returns what a forecast needs to know about a node.
+    pub(crate) fn facts(&self, node: &NodeId) -> NodeFacts {
+        let world = self.view.state.world();
+        let peer = world.peers.get(node);
+        let has_key = peer.and_then(|peer| peer.sleeve?.key).map(|_| true);
+        let has_password = match *node == world.local.id() {
+            true => Some(self.view.installation.has_password()),
+            false => peer.and_then(|peer| Some(peer.health.as_ref()?.has_password)),
+        };
+        NodeFacts {
+            is_alive: !self.is_down(node),
+            is_reached: self.view.prober.has_path(node) && !self.is_silent(node),
+            has_password: has_key.or(has_password),
+            state: self.published(node).map_or(HealthState::Unknown, HealthSummary::state),
+        }
+    }
+
+    /// Returns true if a peer answers in no network and no family.
+    fn is_silent(&self, node: &NodeId) -> bool {
+        self.view.prober.engine().report(node).map(|target| target.health.is_down()).min() == Some(true)
+    }
+
+    /// Returns warnings about peers that are unhealthy, that drop this node's traffic, or whose agents are down.
+    pub(super) fn warnings(&self) -> Vec<Report> {
+        let peers = || self.view.state.world().peers.iter();
+        let ill: Vec<NodeId> =
+            peers().map(|peer| peer.id).filter(|peer| self.concern(peer).is_some()).collect();
+        let mut reports = self.view.about_peers(&ill, |peer| {
+            let condition = self.concern(peer)?;
+            let state = if condition.is_unhealthy { HealthState::Unhealthy } else { HealthState::Degraded };
+            Some(Report::new("PeerUnhealthy", format!("it reports itself {state}: {}", condition.message)))
+        });
+        // A silent peer has a warning already. One that never published its health may not run Tartan's agent at all.
+        let is_absent =
+            |peer: &&Node| self.is_down(&peer.id) && peer.health.is_some() && !self.is_silent(&peer.id);
+        let absent: Vec<NodeId> = peers().filter(is_absent).map(|peer| peer.id).collect();
+        let message = "its agent is down or cannot reach the cluster; its kernel keeps its current rules";
+        reports.extend(self.view.about_peers(&absent, |_| Some(Report::new("PeerAgentDown", message))));
+        reports
+    }
+
+    /// Returns the condition of a peer that matters most to this node.
+    fn concern(&self, peer: &NodeId) -> Option<&'a NodeCondition> {
+        let this = self.view.state.world().local.id();
+        let answers = self.view.prober.engine().health(peer) == Health::Works;
+        self.published(peer)?.conditions.iter().find(|condition| match &condition.cuts {
+            Some(CutTraffic { is_probed: true, .. }) => condition.is_unhealthy && !answers,
+            Some(CutTraffic { peer: Some(cut), .. }) if *cut == this => true,
+            _ => condition.is_unhealthy,
+        })
+    }
+
+    /// Returns a known reason why packets between two addresses are dropped on the node of either end.
+    pub(crate) fn obstacle_between(&self, ends: [IpAddr; 2]) -> Option<String> {
+        let world = self.view.state.world();
+        let [client, server] = ends.map(|address| query::node_at(world, address));
+        let (client, server) = client.zip(server)?;
+        // Conditions are about what a node forwards for its pods, which leaves out its own connections.
+        let own_traffic = ends.into_iter().filter(|address| query::is_node_address(world, *address));
+        let unaffected: Vec<NodeId> =
+            own_traffic.filter_map(|address| query::node_at(world, address)).collect();
+        let affects = |cuts: &CutTraffic, other| {
+            let node = if other == client { server } else { client };
+            !unaffected.contains(&node) && cuts.includes(ends, (client != server).then_some(other))
+        };
+        self.obstacle((client, server), self.own_if_among([client, server]), &affects)
+    }
+
+    /// Returns a function that finds a known reason why packets between some pods of this node and of a peer are dropped. It
+    /// takes the peer, and an address of each node in the network.
+    pub(crate) fn obstacles_to_peers(&self) -> impl Fn(NodeId, [IpAddr; 2]) -> Option<String> {
+        let this = self.view.state.world().local.id();
+        let own = self.own_if_among([this, this]);
+        move |peer, ends @ [local, _]| {
+            let affects = |cuts: &CutTraffic, other| {
+                let has_family = cuts.ranges.iter().any(|range| range.family() == Family::of(local));
+                cuts.includes(ends, Some(other)) || cuts.peer == Some(other) && has_family
+            };
+            self.obstacle((this, peer), own, &affects)
+        }
+    }
+
+    fn own_if_among(&self, nodes: [NodeId; 2]) -> &[NodeCondition] {
+        if !nodes.contains(&self.view.state.world().local.id()) {
+            return &[];
+        }
+        self.own.get_or_init(|| self.own_conditions().into_iter().map(published).collect())
+    }
+
+    fn obstacle(
+        &self,
+        (one, other): (NodeId, NodeId),
+        own: &[NodeCondition],
+        affects: &dyn Fn(&CutTraffic, NodeId) -> bool,
+    ) -> Option<String> {
+        let world = self.view.state.world();
+        let this = world.local.id();
+        // Where this node is an end, callers have its own probes, which are more recent.
+        let has_own_probes = [one, other].contains(&this);
+        [(one, other), (other, one)].into_iter().find_map(|(node, far_end)| {
+            let conditions = if node == this { own } else { &self.published(&node)?.conditions };
+            let is_cause = |condition: &&NodeCondition| {
+                condition
+                    .cuts
+                    .as_ref()
+                    .is_some_and(|cuts| !(cuts.is_probed && has_own_probes) && affects(cuts, far_end))
+            };
+            let cause = conditions.iter().find(is_cause)?;
+            Some(format!("node {}: {}", world.peers.name_of(&node), cause.message))
+        })
+    }
+
+    /// Describes the node of an end that cannot report its faults, for a connection whose packets were lost without a known cause.
+    pub(crate) fn silent_end(&self, ends: [IpAddr; 2]) -> Option<String> {
+        let world = self.view.state.world();
+        let mut nodes = ends.into_iter().filter_map(|address| query::node_at(world, address));
+        let node = nodes.find(|node| *node != world.local.id() && self.published(node).is_none())?;
+        Some(format!(
+            "node {} may be the cause, but its health is unknown; run `tartan status` there, or check its routes and its \
+             firewall if its agent is down",
+            world.peers.name_of(&node)
+        ))
+    }
+
+    /// Returns a hint if the node of either end is unhealthy or unknown, so that a connection may fail for another reason.
+    pub(crate) fn doubt_between(&self, ends: [IpAddr; 2]) -> Option<String> {
+        let world = self.view.state.world();
+        let mut nodes = ends.into_iter().filter_map(|address| query::node_at(world, address));
+        nodes.find_map(|node| {
+            let name = world.peers.name_of(&node);
+            if node == world.local.id() {
+                let has_firewall = !self.view.kernel.foreign_rules().is_empty();
+                return has_firewall.then(|| {
+                    "a firewall of this node drops some packets of pods; see which: tartan status".into()
+                });
+            }
+            let Some(summary) = self.published(&node) else {
+                return Some(format!("the health of node {name} is unknown; --probe sends a real packet"));
+            };
+            let cause = summary.conditions.iter().find(|condition| condition.is_unhealthy)?;
+            Some(format!("node {name} is unhealthy: {}", cause.message))
+        })
+    }
+}
+
+fn published((report, is_unhealthy): (Report, bool)) -> NodeCondition {
+    let ConditionRow { code, message, count } = report.row();
+    NodeCondition { code, message: without_durations(&message), count, is_unhealthy, cuts: report.cuts }
+}
+
+/// Removes phrases such as ` for 2.1 s (last answer 12:00:00 UTC)`, which would be out of date at once.
+fn without_durations(message: &str) -> String {
+    let mut parts = message.split(" for ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_duration = |(phrase, _): &(&str, &str)| {
+            phrase.starts_with(|c: char| c.is_ascii_digit())
+                && (phrase.contains("(last ") || phrase.contains("(none "))
+        };
+        match part.split_once(')').filter(is_duration) {
+            Some((_, rest)) => text += rest,
+            None => text.extend([" for ", part]),
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_durations;
+
+    #[test]
+    fn only_durations_are_removed() {
+        let silent = "no answer for 2m 3s (last answer 12:00:00 UTC), but; IPv6: no answer for 1.0 s (none since the path was chosen): down";
+        assert_eq!(without_durations(silent), "no answer, but; IPv6: no answer: down");
+        let other = "no route for 10.0.0.0/8 (dev eth0)";
+        assert_eq!(without_durations(other), other);
+    }
+}

@@ -1,0 +1,46 @@
+//! Checks whether networks and pools fit the cluster, before they are written.
+
+use tartan_api::rpc::{Failure, FailureCode};
+use tartan_decide::query;
+use tartan_objects::calico::IpPool;
+use tartan_objects::network::Network;
+use tartan_objects::object::Object;
+
+use crate::query::View;
+use crate::reply::failure;
+
+/// The networks and IPPools among the objects of a request.
+#[derive(Default)]
+pub(crate) struct NetworkProposal {
+    networks: Vec<Network>,
+    pools: Vec<IpPool>,
+}
+
+impl NetworkProposal {
+    /// Fails if a network is invalid by itself.
+    pub(crate) fn new(objects: &[Object]) -> Result<NetworkProposal, Failure> {
+        let mut proposal = NetworkProposal::default();
+        for object in objects {
+            let invalid =
+                |error| failure(FailureCode::Invalid, format!("ClusterNetwork {}: {error}", object.name()));
+            match object {
+                Object::ClusterNetwork(network) => {
+                    proposal.networks.push(network.resolve().map_err(invalid)?)
+                }
+                Object::IpPool(pool) => proposal.pools.push(pool.clone()),
+                _ => {}
+            }
+        }
+        Ok(proposal)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.networks.is_empty() && self.pools.is_empty()
+    }
+
+    /// Returns why the objects do not fit the nodes or the other networks.
+    pub(crate) fn conflict(&self, view: &View<'_>) -> Option<String> {
+        let (network, conflict) = query::conflicts(view.state.world(), &self.networks, &self.pools)?;
+        Some(format!("ClusterNetwork {network}: {conflict}"))
+    }
+}

@@ -1,0 +1,107 @@
+//! What probes measure, and what they cost.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tartan_scenarios::{Lab, Probe, wait_until};
+
+use crate::{TOLD, all_work, assert_has, eventually, fault, on_n1, peer, up, with_file};
+
+/// The most that an idle node with two peers may send and receive in a second.
+const IDLE_BYTES: f64 = 2544.0;
+
+#[test]
+fn the_largest_packet_is_found_and_the_advice_helps() {
+    let lab = up("--nodes 3 --pods 1");
+    fault(&lab, "mtu n1 n3 1300");
+    assert_has(&on_n1(&lab, "check connectivity n3"), 1, &["1250 bytes pass", "set `mtu: 1250`"]);
+    eventually(&lab, "status", 0, &["degraded", "peer n3", "1250 bytes pass"]);
+    assert_eq!(peer(&lab, "n1", "n3")["path_mtu"], 1250);
+    assert_has(&on_n1(&lab, "explain p1 p3:80 --probe"), 1, &["large packets are lost"]);
+    wait_until("a third node knows of it", TOLD, || lab.verb("n2", &["explain", "p1", "p3:80"]).code == 1);
+    lab.apply("default", "{mtu: 1250}").ok();
+    eventually(&lab, "check connectivity", 0, &["1250"]);
+}
+
+#[test]
+fn loss_is_shown_and_ipv6_gets_no_advice_that_it_cannot_follow() {
+    let lab = up("--nodes 3 --pods 1 --family dual");
+    fault(&lab, "mtu n1 n3 1300");
+    assert_has(&on_n1(&lab, "check connectivity n3"), 1, &["1250 bytes pass", "IPv6 needs 1280"]);
+
+    fault(&lab, "loss n1 n2 20");
+    eventually(&lab, "status", 0, &["degraded", "% of the probes through vxlan are lost"]);
+    assert!(peer(&lab, "n1", "n2")["loss"].as_f64().unwrap() > 0.05);
+    eventually(&lab, "check connectivity n2", 1, &["of 20 probes are lost"]);
+}
+
+#[test]
+fn a_blocked_port_is_told_from_a_dead_link() {
+    let lab = up("--nodes 3 --pods 0");
+    fault(&lab, "block-udp 8472 n1 n2");
+    eventually(&lab, "status", 0, &["peer n2", "the node answers ping: a firewall blocks UDP port 8472"]);
+    fault(&lab, "partition n1 n2");
+    eventually(&lab, "status", 0, &["peer n2", "does not answer ping either"]);
+}
+
+#[test]
+fn the_port_of_an_overlay_for_calicos_pools_is_named() {
+    let lab = up("--preset calico --nodes 2 --pods 1");
+    fault(&lab, "block-udp 8472");
+    let pool = "{apiVersion: projectcalico.org/v3, kind: IPPool, metadata: {name: pods}, \
+        spec: {cidr: 10.244.0.0/16, ipipMode: Always}}";
+    assert_has(&with_file(&lab, "apply", pool), 0, &["UDP port 8472"]);
+    eventually(&lab, "status", 1, &["UDP port 8472"]);
+}
+
+#[test]
+fn the_round_trip_does_not_include_pauses_of_the_agent() {
+    let lab = up("--nodes 2 --pods 0");
+    all_work(&lab);
+    let agent = Pid::from_raw(lab.agent("n1"));
+    for _ in 0..100 {
+        kill(agent, Signal::SIGSTOP).unwrap();
+        sleep(Duration::from_millis(40));
+        kill(agent, Signal::SIGCONT).unwrap();
+    }
+    let row = peer(&lab, "n1", "n2");
+    assert!(row["rtt_ms"].as_f64().unwrap() < 20.0, "{row}");
+}
+
+#[test]
+fn a_lossy_link_is_left_for_a_relay() {
+    let lab = up("--preset weave --nodes 3 --pods 1");
+    all_work(&lab);
+    let stream =
+        || Probe::start(&lab.netns("default_p1"), lab.addresses("default/p2")[0], Duration::from_millis(10));
+    let traffic = stream();
+    fault(&lab, "loss n1 n2 20");
+    for (node, other) in [("n1", "n2"), ("n2", "n1")] {
+        wait_until("n3 relays", 3 * TOLD, || peer(&lab, node, other)["via"] == "n3");
+    }
+    traffic.finish();
+    assert_has(&on_n1(&lab, "status"), 0, &["degraded", "relay", "%"]);
+    let outcome = stream().finish_after(200);
+    assert!(outcome.longest_gap(Duration::from_millis(10)) < Duration::from_secs(1));
+    assert_eq!(outcome.lost.len(), 0);
+}
+
+fn uplink_bytes(lab: &Lab) -> f64 {
+    lab.on_node("n2", &["awk", "/eth0/ {print $2 + $10}", "/proc/net/dev"]).trim().parse().unwrap()
+}
+
+#[test]
+fn an_idle_node_sends_little() {
+    let lab = up("--preset weave --nodes 3 --pods 0");
+    all_work(&lab);
+    // Until the MTU is known, and the losses of the start are measured.
+    sleep(Duration::from_secs(20));
+    let (start, before) = (Instant::now(), uplink_bytes(&lab));
+    // Long enough for the full-sized probes.
+    sleep(Duration::from_secs(27));
+    let rate = (uplink_bytes(&lab) - before) / start.elapsed().as_secs_f64();
+    println!("{rate:.0} bytes a second");
+    assert!(rate <= IDLE_BYTES, "{rate:.0} bytes a second");
+}

@@ -45,7 +45,7 @@ const ROWS: &[Row] = &[
     row("forecasts", "200 random changes of policies: what `plan` says of packets and streams comes true")
         .of("policy", "foretell")
         .with("TARTAN_FORECASTS", "200"),
-    row("promises", "100 seeded mixes of features and faults: policies, encryption and confirmations hold")
+    row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")
         .of("promises", "promises_hold")
         .with("TARTAN_PROMISE_SEEDS", "100"),
     row(
@@ -74,6 +74,9 @@ const ROWS: &[Row] = &[
     row("members", "1,000 simulated nodes in a mesh: none costs more than one of 10, newcomers known in 5 s")
         .of("sim-integration", "mesh::many_nodes")
         .with("TARTAN_MESH_NODES", "1000"),
+    row("health", "1,000 simulated agents: no write while idle, and one for each agent when a node is down")
+        .of("sim-integration", "health::")
+        .with("TARTAN_HEALTH_AGENTS", "1000"),
     row("relays", "nodes cut off from each other in a mesh: others relay within 3 s, with each encryption")
         .of("mesh", "relay::")
         .with("TARTAN_EACH_ENCRYPTION", "1"),

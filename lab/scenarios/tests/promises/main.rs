@@ -1,10 +1,13 @@
-//! Tartan's security promises, checked with packets while features and faults are combined.
+//! Tartan's promises, checked with packets while features and faults are combined.
 //!
 //! A seed decides a configuration and a sequence of steps ([`plan`]). A lab plays them ([`play`]), and after each step:
 //!
 //! 1. denied clients reach the server at none of its addresses, by unicast, broadcast or multicast;
 //! 2. where encryption is required, no payload is readable on the underlay, and no forged packet from there reaches a pod;
-//! 3. every policy that `apply --wait` has confirmed is in force on each node that it did not name.
+//! 3. every policy that `apply --wait` has confirmed is in force on each node that it did not name;
+//! 4. if pods that policies allow cannot connect, `status` and `explain` on the client's node say so ([`reports`]);
+//! 5. if all pods connect and no fault is active, no node is unhealthy;
+//! 6. a change for which `plan --check` exits with 0 cuts no pods off.
 //!
 //! `TARTAN_SEED=N` replays one seed. `TARTAN_PROMISE_SEEDS=N` plays the seeds below N. `TARTAN_PROMISE_PROGRAMS=FOLDER` tests the
 //! programs of another build.
@@ -23,6 +26,7 @@ mod isolation;
 mod packets;
 mod plan;
 mod play;
+mod reports;
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -72,6 +76,7 @@ fn failure_of(seed: u64) -> Option<String> {
     let played = thread::scope(|scope| scope.spawn(|| play::violations(&plan)).join());
     let violations = played.unwrap_or_else(|_| vec!["the lab could not go on; see its message above".into()]);
     println!("seed {seed}: {} violations with {:?}", violations.len(), plan.setup);
+    violations.iter().take(1).for_each(|first| println!("  {first}"));
     (!violations.is_empty()).then(|| format!("{plan}violations:\n  {}\n", violations.join("\n  ")))
 }
 

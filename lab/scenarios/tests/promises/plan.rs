@@ -117,6 +117,12 @@ impl Setup {
 }
 
 impl Step {
+    /// Returns true if it breaks something until the next [`Step::Heal`].
+    pub(crate) fn is_fault(self) -> bool {
+        use Step::{BlockUdp, FillDisk, ForeignRoutes, Kill, Partition, Stop};
+        matches!(self, Kill(_) | Stop(_) | Partition(..) | BlockUdp(_) | FillDisk(_) | ForeignRoutes(_))
+    }
+
     /// Whether a later step makes no sense while this one stands.
     fn clashes(self, later: Step) -> bool {
         let agent = |step: Step| match step {

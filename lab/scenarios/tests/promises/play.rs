@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Command;
-use std::{env, fs, mem};
+use std::time::{Duration, Instant};
+use std::{env, fs, mem, thread};
 
 use serde_json::Value;
 use tartan_scenarios::policies::{add_pods, only_from};
@@ -12,8 +13,11 @@ use tartan_scenarios::{Lab, Run, Small, Wire, holds_within, programs, run_comman
 
 use crate::packets::{Pod, forge};
 use crate::plan::{Denial, NODES, Plan, Setup, Step};
-use crate::{TIMEOUT, apply, network_with, on_lab};
+use crate::reports::Reports;
+use crate::{TIMEOUT, apply, network_with, on_lab, with_file};
 
+/// How long nodes may take to notice a fault: a killed agent's lease lasts 15 s.
+const DETECTION: Duration = Duration::from_secs(17);
 /// The port that only the server's policy guards.
 const OPEN: u16 = 6000;
 /// The clients that the server `db`, on `n2`, must not hear. `web`, on `n1`, is allowed.
@@ -45,6 +49,8 @@ struct Play {
     /// The ports that confirmed policies close, each with the nodes that `apply --wait` has named.
     closed: BTreeMap<u16, Vec<&'static str>>,
     foreign_routes: Vec<(&'static str, IpAddr)>,
+    /// When the last fault was added, if there was one since the last healing.
+    last_fault: Option<Instant>,
     when: String,
     violations: Vec<String>,
 }
@@ -62,6 +68,7 @@ impl Play {
             is_required: setup.encryption == "required",
             closed: BTreeMap::new(),
             foreign_routes: Vec::new(),
+            last_fault: None,
             when: String::new(),
             violations: Vec::new(),
         };
@@ -83,6 +90,39 @@ impl Play {
         if self.is_required {
             self.check_forgeries();
         }
+        self.check_reports();
+    }
+
+    fn reports(&self) -> Reports<'_> {
+        Reports { lab: &self.lab, pods: NEIGHBORS.map(|[pod, _]| &self.pods[pod]) }
+    }
+
+    fn check_reports(&mut self) {
+        let mut untruths = Vec::new();
+        holds_within(TIMEOUT, || {
+            untruths = self.reports().untruths(self.last_fault.is_some());
+            untruths.is_empty()
+        });
+        untruths.iter().for_each(|untruth| self.violate("reports", untruth));
+    }
+
+    /// Changes a key of the network, and checks the forecast for that. Returns None if the network cannot be read.
+    fn change_network(&mut self, key: &str, value: Value) -> Option<Run> {
+        let network = network_with(&self.lab, key, value)?;
+        let passes = || with_file(&self.lab, "n1", &["plan", "--check"], &network).code == 0;
+        let unsettled = self.last_fault.map(|at| DETECTION.saturating_sub(at.elapsed())).unwrap_or_default();
+        let is_safe = passes() && {
+            thread::sleep(unsettled);
+            passes()
+        };
+        let before = self.reports().cut_pairs();
+        let run = apply(&self.lab, "n1", &network);
+        if is_safe && !holds_within(TIMEOUT, || self.reports().cut_pairs().is_subset(&before)) {
+            let after = self.reports().cut_pairs();
+            let cut: Vec<_> = after.difference(&before).collect();
+            self.violate("forecast", &format!("plan --check exited with 0, and the change cut {cut:?}"));
+        }
+        Some(run)
     }
 
     fn violate(&mut self, promise: &str, what: &str) {
@@ -155,6 +195,8 @@ impl Play {
     }
 
     fn take(&mut self, step: Step) {
+        self.last_fault =
+            step.is_fault().then(Instant::now).or(self.last_fault).filter(|_| step != Step::Heal);
         let lab = &self.lab;
         match step {
             Step::ClosePort(port) => {
@@ -175,15 +217,14 @@ impl Play {
             Step::ForeignRoutes(node) => self.add_foreign_routes(node),
             Step::AnnouncePods => announce(lab, self.pods.values().flat_map(|pod| pod.addresses.clone())),
             Step::SetEncryption(encryption) => {
-                let Some(network) = network_with(lab, "encryption", encryption.into()) else { return };
-                let run = apply(lab, "n1", &network);
+                let Some(run) = self.change_network("encryption", encryption.into()) else { return };
                 let is_confirmed = run.code == 0 && named(&run).is_empty();
                 self.is_required = encryption == "required" && (self.is_required || is_confirmed);
             }
             Step::SetPaths(paths) => {
                 let paths: Value = tartan_objects::object::from_yaml(paths).unwrap();
                 // Whether every node confirms it does not matter: the promises hold on all paths.
-                network_with(lab, "paths", paths).map(|network| apply(lab, "n1", &network));
+                self.change_network("paths", paths);
             }
             Step::Heal => {
                 self.disks.values().for_each(|disk| drop(fs::remove_file(disk.path().join("full"))));

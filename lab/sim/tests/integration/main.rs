@@ -9,5 +9,6 @@
 
 mod absence;
 mod costs;
+mod health;
 mod many_nodes;
 mod mesh;

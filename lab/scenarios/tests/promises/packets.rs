@@ -13,7 +13,9 @@ use nix::net::if_::if_nametoindex;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use tartan_kernel::{PacketSocket, netns};
-use tartan_scenarios::{Lab, inside, run_command};
+use tartan_scenarios::{Lab, inside, run_command, wait_until};
+
+use crate::TIMEOUT;
 
 /// How long a datagram may take. Those that must arrive are sent until they do.
 const FLIGHT: Duration = Duration::from_millis(120);
@@ -59,7 +61,10 @@ impl Pod {
     pub(crate) fn listen(&self, port: u16) -> Server {
         let sockets = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].map(|any: IpAddr| {
             let socket = self.socket(any);
-            socket.bind(&SocketAddr::new(any, port).into()).unwrap();
+            // A child process of another thread holds a copy of the previous server's socket from fork(2) until its execve(2).
+            wait_until("the port is free", TIMEOUT, || {
+                socket.bind(&SocketAddr::new(any, port).into()).is_ok()
+            });
             match any {
                 IpAddr::V4(_) => socket
                     .join_multicast_v4_n(&GROUP_IPV4, &socket2::InterfaceIndexOrAddress::Index(self.link)),

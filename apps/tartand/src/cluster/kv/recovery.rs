@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher};
 use std::time::{Duration, Instant};
 
-use tartan_model::NodeId;
+use tartan_model::{Node, NodeId};
 use tartan_objects::object::{ObjectKey, ObjectKind};
 use tartan_store::{
     BLOCKS, Change, DELETED, EGRESS_TO_NODE, ENDPOINTS, Entry, EntryKey, Expect, History, Listing, NETWORKS,
@@ -18,6 +18,7 @@ use tartan_store::{
 };
 
 use crate::cluster::OwnEntry;
+use crate::cluster::entry::encode;
 use crate::cluster::kv::barrier::WAITS;
 
 /// How long others have to overwrite older states of what they own; then the store is believed again.
@@ -133,7 +134,7 @@ impl StoreRecovery {
                     EntryKey::Endpoint(node, _) => Some(node),
                     _ => None,
                 };
-                let digest = digest(&entry.value);
+                let digest = digest(entry);
                 self.known.insert(key.into(), Known { revision: entry.revision, digest, writer, owner });
             }
             Change::Delete { .. } => drop(self.known.remove(key)),
@@ -241,7 +242,7 @@ impl StoreRecovery {
         }
         let Some(known) = self.known.get(key) else { return false };
         // Its owner was quicker than this listing, and what it wrote again has another revision.
-        if known.digest == digest(&entry.value) {
+        if known.digest == digest(entry) {
             return false;
         }
         // The agent compares its own entries with what it wants, and corrects them. The store may even have a newer value than
@@ -309,9 +310,14 @@ impl StoreRecovery {
     }
 }
 
-fn digest(value: &[u8]) -> u64 {
+/// Hashes an entry's value. A node's measurements are left out: they go back and forth, so their owner may find the restored
+/// value correct, or may have written a new one already, and would not write again.
+fn digest(entry: &Entry) -> u64 {
+    let node =
+        entry.key.starts_with(NODES).then(|| serde_json::from_slice::<Node>(&entry.value).ok()).flatten();
+    let stable = node.map(|node| encode(&Node { health: None, unreachable: None, ..node }));
     let mut hasher = DefaultHasher::new();
-    hasher.write(value);
+    hasher.write(stable.as_ref().unwrap_or(&entry.value));
     hasher.finish()
 }
 
@@ -330,6 +336,7 @@ fn nouns(kind: ObjectKind) -> [String; 2] {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use tartan_model::AttachmentKey;
 
     use super::*;
@@ -421,6 +428,23 @@ mod tests {
         let diff = list(&mut recovery, listing("b", 1, again.clone()));
         assert!(diff.changes.contains(&Change::Put(again[1].clone())), "{:?}", diff.changes);
         assert_eq!(recovery.summary(), None);
+    }
+
+    #[test]
+    fn a_restored_node_is_older_only_if_more_than_its_health_differs() {
+        let peer = |mtu: u16, has_password: bool, revision| {
+            let health = json!({"hasPassword": has_password});
+            let value = json!({"id": PEER, "name": "n2", "addresses": [], "mtu": mtu, "health": health});
+            entry(&node(PEER), &encode(&value), revision)
+        };
+        for (mtu, is_older) in [(1500, false), (9000, true)] {
+            let mut recovery = agent();
+            recovery.note(&Change::Put(peer(1500, true, 50)));
+            let mut restored = before();
+            restored[2] = peer(mtu, false, 12);
+            list(&mut recovery, listing("a", 1, restored));
+            assert_eq!(recovery.summary().is_some(), is_older, "MTU {mtu}");
+        }
     }
 
     #[test]

@@ -87,7 +87,9 @@ fn a_firewall_that_shuts_the_sleeve_is_named() {
     set(&lab, "paths", json!(["vxlan", "sleeve"]));
     wait_until("the port is named while VXLAN works", PATIENCE, || checks("no packets at UDP port 8473"));
     set(&lab, "paths", json!(["sleeve"]));
-    wait_until("the port is named without another path", PATIENCE, || checks("let UDP port 8473 pass"));
+    wait_until("the port is named without another path", PATIENCE, || {
+        checks("a firewall blocks UDP port 8473")
+    });
 }
 
 #[test]

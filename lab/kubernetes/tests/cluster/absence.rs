@@ -63,10 +63,10 @@ fn a_node_without_its_agent_keeps_its_pods_and_is_listed() {
     cluster.wait_for_network().unwrap();
     assert!(!is_tainted);
     assert!(
-        nodes[0]["state"] == "unknown" && nodes[0]["conditions"][0]["code"] == "AgentNotRunning",
+        nodes[1]["state"] == "unknown" && nodes[1]["conditions"][0]["code"] == "AgentNotRunning",
         "{nodes}"
     );
-    assert_ne!(nodes[1]["state"], "unknown", "{nodes}");
+    assert_ne!(nodes[0]["state"], "unknown", "{nodes}");
     let table = String::from_utf8_lossy(&status.stdout);
     let row = table.lines().find(|row| row.starts_with("n1 ")).unwrap_or_default();
     assert!(row.contains("ErrImageNeverPull") && table.lines().count() == 4, "{table}");

@@ -40,7 +40,7 @@ use crate::plan::Plan;
 /// The seeds of CI. Together they have every preset and store, and each check fails without what it guards.
 const SEEDS: [u64; 9] = [0, 1, 3, 8, 10, 12, 38, 42, 51];
 /// How many labs run at once. They wait most of their time.
-const LABS: usize = 3;
+const LABS: usize = 5;
 /// How long to wait for something that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -158,7 +158,7 @@ pub trait NodeKernel: Dataplane {
     /// The route that packets to an address take; None if there is none.
     fn route_to(&mut self, address: IpAddr) -> Option<RouteMatch>;
 
-    /// Returns the routes of other programs that overlap these ranges, as far as they can be read.
+    /// Returns the routes of other programs that overlap these ranges. Returns none if the table cannot be read.
     fn foreign_routes_over(&mut self, _ranges: &[Cidr]) -> Vec<RouteMatch> {
         Vec::new()
     }
@@ -203,7 +203,11 @@ impl NodeKernel for Kernel {
     }
 
     fn foreign_routes_over(&mut self, ranges: &[Cidr]) -> Vec<RouteMatch> {
-        Kernel::foreign_routes_over(self, ranges).unwrap_or_default()
+        Kernel::foreign_routes_over(self, ranges)
+            .inspect_err(|error| {
+                tracing::warn!("cannot check the pools against this machine's routes: {error}")
+            })
+            .unwrap_or_default()
     }
 
     fn marks_addresses(&self) -> bool {

@@ -78,7 +78,7 @@ pub(crate) fn leave(shared: &Shared, node: Option<String>, force: bool, prompt: 
     Ok(if left.stays.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Has a mesh forget a node.
+/// Removes a node from the mesh.
 pub(crate) fn forget(shared: &Shared, node: String, force: bool, prompt: Prompt) -> Result<()> {
     let agent = agent(shared)?;
     prompt.confirm(|| node_consequence(&agent, Some(&node)))?;

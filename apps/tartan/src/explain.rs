@@ -65,7 +65,7 @@ fn unused_route(agent: &Agent, asked: &Explain, told: &Explanation) -> Option<Bg
     if !is_outside || has_way || told.verdict != Verdict::Allow {
         return None;
     }
-    // What the agent cannot say of routes is no reason to leave out what it said of policies.
+    // The verdict is still shown if the routes cannot be read.
     let mut routes = bgp_routes(agent, Some(Cidr::host(told.to))).unwrap_or_default();
     // Everybody announces default routes, and nodes use none.
     routes.retain(|route| route.prefix.length() > 0);

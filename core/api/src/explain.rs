@@ -116,7 +116,7 @@ pub struct Explanation {
     /// The same as `sealed`, under the name that tables use.
     #[serde(default)]
     pub encrypted: bool,
-    /// What became of a real packet, if one was sent.
+    /// The result of the test packet, if one was sent.
     #[serde(default)]
     pub probe: Option<ProbeResult>,
     /// If the server is a Service, the number of its pods that the client may reach. The verdict is `deny` if any one is denied.
@@ -127,7 +127,7 @@ pub struct Explanation {
 /// The result of `tartan explain --probe`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResult {
-    /// What the client saw.
+    /// The outcome that the client observed.
     pub outcome: ProbeOutcome,
     /// True if that contradicts the verdict of the policies.
     pub differs: bool,
@@ -135,7 +135,7 @@ pub struct ProbeResult {
     pub message: String,
 }
 
-/// What a client sees when it sends a packet.
+/// The outcome of a test packet, as observed by the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProbeOutcome {

@@ -23,7 +23,7 @@ pub enum HealthState {
     Unknown,
 }
 
-/// What a node reports to the other nodes about its health.
+/// The health report that a node publishes for the other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct HealthSummary {

@@ -10,7 +10,7 @@ use tartan_model::{HealthSummary, NodeCondition};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval while something is wrong, or nothing is published yet.
 const SHORT_INTERVAL: Duration = Duration::from_millis(500);
-/// What each peer adds to both, as an assessment looks at all of them.
+/// Time added to both intervals for each peer, because an assessment checks every peer.
 const PER_PEER: Duration = Duration::from_millis(4);
 /// How long a new problem must last before it is published.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -76,7 +76,7 @@ pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effe
         return Effects::default();
     }
     let old = world.peers.set_node(id, new.clone());
-    // No decision depends on a node's health, and one fault can change that of every node.
+    // No decision depends on health reports, and one fault can make every node publish a new report.
     let without_health = |node: &Option<Node>| node.clone().map(|node| Node { health: None, ..node });
     if old.is_some() && without_health(&old) == without_health(&new) {
         return Effects::default();

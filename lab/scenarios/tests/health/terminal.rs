@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use crate::{TOLD, all_work, eventually, fault, on_n1, up};
 
-/// What the shell prints when the command has ended.
+/// The marker that the shell prints after the command exits.
 const END: &str = "exit code";
 
 /// A tmux server with one window, in which a verb runs on `n1`.

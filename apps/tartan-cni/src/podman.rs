@@ -37,7 +37,16 @@ pub(crate) fn command(verb: &str, netns: Option<&str>, deadline: Instant) -> Ser
 /// Completes a network for podman, which keeps it. The agent needs to know nothing of it.
 fn create(text: &[u8]) -> Served {
     refuse_rootless()?;
-    netavark::created(&config::from_json(text)?, config::from_json(text)?).map(Some).map_err(refused)
+    let network: netavark::Network = config::from_json(text)?;
+    let created = netavark::created(&network, config::from_json(text)?).map_err(refused)?;
+    if !network.options.contains_key("network") {
+        // podman shows the plugin's standard error to the user.
+        eprintln!(
+            "warning: this network is not isolated from the network tartan, because both are the ClusterNetwork default; \
+             `tartan network create NAME` creates a separate one"
+        );
+    }
+    Ok(Some(created))
 }
 
 fn setup(text: &[u8], path: &str, deadline: Instant) -> Served {

@@ -24,7 +24,7 @@ use crate::suggest::did_you_mean;
 use crate::usage::Usage;
 
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
-pub(crate) use setup::{Init, Join, SetupPlaces};
+pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
 
 /// The agent's configuration, unless another file is named.
 pub(crate) const CONFIG: &str = "/etc/tartan/tartand.toml";
@@ -251,6 +251,13 @@ Examples:
     Init(Init),
     /// Join this machine to a cluster, or print the command for that
     Join(Join),
+    /// Add a network for containers
+    #[command(after_help = "Example:\n  tartan network create back")]
+    Network {
+        /// What to do
+        #[command(subcommand)]
+        verb: NetworkVerb,
+    },
     /// Print the manifest that installs Tartan in a Kubernetes cluster
     Manifest(Manifest),
     /// Convert another network's configuration to objects
@@ -516,6 +523,7 @@ impl Shared {
             Verb::Init(_) | Verb::Join(_) => {
                 "kubectl tartan manifest prints what sets up the nodes of a cluster"
             }
+            Verb::Network { .. } => "write a ClusterNetwork, and apply it with kubectl",
             Verb::Mesh { verb: MeshVerb::Rotate } | Verb::Encryption { verb: EncryptionVerb::Rotate } => {
                 "nodes take the password from a Secret: change it there, and let each change reach all nodes"
             }

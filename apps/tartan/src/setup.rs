@@ -4,6 +4,7 @@ mod config;
 pub(crate) mod docker;
 mod firewall;
 mod interrupt;
+pub(crate) mod network;
 mod outside;
 pub(crate) mod podman;
 mod ranges;
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
+use tartan_api::docker::RESTART_MARKER;
 use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, ConditionRow, Status};
@@ -274,18 +276,21 @@ fn cause(conditions: &[ConditionRow]) -> String {
 
 /// The ports by which the nodes of the first network reach each other.
 fn ports_to_open(agent: &Agent, is_mesh: bool) -> Result<Ports> {
-    let get = Request::Get { kind: ObjectKind::ClusterNetwork, name: None };
-    let objects: Vec<Object> = agent.ask(&get)?;
-    let network = objects.iter().find_map(|object| match object {
-        Object::ClusterNetwork(network) => network.resolve().ok(),
-        _ => None,
-    });
+    let network = cluster_networks(agent)?.iter().find_map(|network| network.resolve().ok());
     Ok(Ports::of_nodes(network.as_ref(), is_mesh))
 }
 
+fn cluster_networks(agent: &Agent) -> Result<Vec<ClusterNetwork>> {
+    let objects: Vec<Object> = agent.ask(&Request::Get { kind: ObjectKind::ClusterNetwork, name: None })?;
+    let network = |object| match object {
+        Object::ClusterNetwork(network) => Some(network),
+        _ => None,
+    };
+    Ok(objects.into_iter().filter_map(network).collect())
+}
+
 fn names(agent: &Agent) -> Result<Vec<String>> {
-    let get = Request::Get { kind: ObjectKind::ClusterNetwork, name: None };
-    Ok(agent.ask::<Vec<Object>>(&get)?.iter().map(Object::name).collect())
+    Ok(cluster_networks(agent)?.iter().map(|network| network.metadata.name.to_string()).collect())
 }
 
 /// The names of the networks that exist. Refuses flags for a new network if there is one, and the usual range if this machine uses
@@ -416,7 +421,7 @@ fn tell_engines(
     let ports = Ports { senders: Senders::Containers, what: "DNS", numbers, has_esp: false };
     let closed = firewall::warnings(root, &ports);
     if let Some(server) = of_docker
-        && let Err(error) = name_server_of_docker(root, *server, !closed.is_empty(), done)
+        && let Err(error) = name_server_of_docker(root, socket, *server, !closed.is_empty(), done)
     {
         done.warnings.push(format!("Docker's containers do not ask {server} for names: {error:#}"));
     }
@@ -425,14 +430,20 @@ fn tell_engines(
 }
 
 /// Has Docker's containers ask the node's name server. Where a firewall may keep them from it, they would lose all names.
-fn name_server_of_docker(root: &Path, server: IpAddr, is_closed: bool, done: &mut Done) -> Result<()> {
+fn name_server_of_docker(
+    root: &Path,
+    socket: &Path,
+    server: IpAddr,
+    is_closed: bool,
+    done: &mut Done,
+) -> Result<()> {
     let mut config = DaemonConfig::read(root)?;
     if config.names(server) {
         return Ok(());
     }
     config.add(server);
     let (path, dns) = (config.path().display().to_string(), config.dns());
-    let names = "then containers find those of other machines as NAME.tartan";
+    let names = "then containers find those of other machines by name";
     if docker::has_flag(root) {
         done.warnings.push(format!("Docker's name servers are set by --dns: put {server} first; {names}"));
     } else if is_closed {
@@ -440,7 +451,10 @@ fn name_server_of_docker(root: &Path, server: IpAddr, is_closed: bool, done: &mu
     } else {
         config.write()?;
         done.written.push(config.path().to_owned());
-        done.warnings.push(format!("Docker reads {path} at its next restart; {names}"));
+        // The marker only makes `tartan status` repeat the warning below.
+        let _ = std::fs::write(socket.with_file_name(RESTART_MARKER), "");
+        done.warnings
+            .push(format!("restart Docker, so that it reads {path}: systemctl restart docker; {names}"));
     }
     Ok(())
 }

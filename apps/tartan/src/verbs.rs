@@ -16,7 +16,7 @@ use tartan_api::verb::{BgpRouteRow, DeniedConnection, DeniedRow, EndingConnectio
 use tartan_model::{Cidr, Name, NetworkName};
 use tartan_objects::flannel;
 
-use crate::args::{BgpVerb, Check, Cli, ImportVerb, NodeVerb, PolicyVerb, Shared, Verb};
+use crate::args::{BgpVerb, Check, Cli, ImportVerb, NetworkVerb, NodeVerb, PolicyVerb, Shared, Verb};
 use crate::ask::Agent;
 use crate::bundle::Place;
 use crate::manifest::Reading;
@@ -142,6 +142,9 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode> {
         }
         Verb::Init(args) => setup::init(&shared, &args)?,
         Verb::Join(args) => setup::join(&shared, args)?,
+        Verb::Network { verb: NetworkVerb::Create { name, pools, yes } } => {
+            setup::network::create(&shared, name, &pools, Prompt::new(yes))?;
+        }
         Verb::Uninstall(args) => {
             return match &shared.cluster {
                 Some(cluster) => cluster::uninstall(cluster, &shared, &args),

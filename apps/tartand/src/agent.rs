@@ -24,7 +24,7 @@ use crate::health::{HealthPublisher, Prober};
 use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
 use crate::metrics::Metrics;
-use crate::name_status::NameStatus;
+use crate::name_status::{NameClients, NameStatus};
 use crate::node::Identity;
 use crate::pods::{PodRequest, Pods};
 use crate::poll::PollSet;
@@ -130,13 +130,15 @@ impl<K: NodeKernel> Agent<K> {
         kernel.find_uplink(&mut state, now);
         let mut prober = Prober::new(parts.probes, now);
         prober.restore(&mut state);
+        let names = NameStatus::default();
+        names.update_clients(state.world());
         Ok(Agent {
             state,
             kernel,
             routing: Routing::new(parts.routes),
             pods,
             proxies: Proxies::new(parts.authorizer),
-            names: NameStatus::default(),
+            names,
             cluster: ClusterSync::new(parts.cluster),
             prober,
             health: HealthPublisher::new(now),
@@ -147,6 +149,11 @@ impl<K: NodeKernel> Agent<K> {
             metrics: parts.metrics,
             is_unfinished: false,
         })
+    }
+
+    /// Returns the clients of the DNS server, which the agent keeps up to date.
+    pub fn name_clients(&self) -> NameClients {
+        self.names.clients()
     }
 
     /// Runs until a signal ends the agent, or it has to end by itself. SIGHUP restarts it if `may_restart` agrees.
@@ -294,7 +301,7 @@ impl<K: NodeKernel> Agent<K> {
                 }
                 Event::Routes(event) => self.routing.handle(event),
                 Event::Tunnel(event) => self.tunnel.handle(event, &mut self.state),
-                Event::Names(failure) => self.names.set_failure(failure),
+                Event::Names(report) => self.names.note(report, &mut self.state),
                 Event::Query(query) => queries.push(query),
             }
         }

@@ -13,6 +13,7 @@ use tartan_decide::{ProxyQuestion, query};
 use crate::authorizer::{Answered, QuestionSink};
 use crate::cluster::{ClusterEvent, EventSink, LeaveRequest};
 use crate::kernel::Needs;
+use crate::name_status::NameReport;
 use crate::pods::PodRequest;
 use crate::query::{Query, View};
 use crate::reply::{Reply, failure};
@@ -31,8 +32,8 @@ pub enum Event {
     Routes(RouteEvent),
     /// The sleeve reports.
     Tunnel(TunnelEvent),
-    /// The DNS server for containers reports why it does not answer, or `None` when it does.
-    Names(Option<String>),
+    /// The DNS server for containers reports its state.
+    Names(NameReport),
     /// Somebody wants to know something.
     Query(Query),
 }

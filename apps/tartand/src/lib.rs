@@ -15,7 +15,7 @@ pub mod installation;
 pub mod kernel;
 pub mod machine;
 pub mod metrics;
-mod name_status;
+pub mod name_status;
 pub mod names;
 pub mod node;
 pub mod pods;

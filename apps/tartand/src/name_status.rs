@@ -1,27 +1,64 @@
-//! Whether the DNS server for containers is working, as its thread last reported.
+//! The event loop's side of the DNS server for containers: what the server's thread reports, and the list of its clients.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::{Arc, PoisonError, RwLock};
 
-use tartan_decide::{World, query};
+use tartan_decide::{Update, World, query};
+use tartan_model::IfName;
+
+use crate::state::NodeState;
+
+/// The state of the DNS server, as its thread reports it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NameReport {
+    /// The reason why the server does not run.
+    pub failure: Option<String>,
+    /// The links on which the host's firewall drops queries.
+    pub blocked_links: Vec<IfName>,
+    /// The host's resolvers to which the kernel can forward queries.
+    pub resolvers: Vec<IpAddr>,
+}
+
+/// The addresses of this node's pods, which the server reads without waiting for the event loop. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct NameClients(Arc<RwLock<BTreeMap<IpAddr, bool>>>);
+
+impl NameClients {
+    /// Returns whether the pod with this address is only in internal networks, or `None` if no pod has the address.
+    pub(crate) fn is_internal(&self, address: IpAddr) -> Option<bool> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&address).copied()
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct NameStatus {
-    failure: Option<String>,
+    report: NameReport,
+    clients: NameClients,
 }
 
 impl NameStatus {
-    pub(crate) fn set_failure(&mut self, failure: Option<String>) {
-        self.failure = failure;
+    pub(crate) fn note(&mut self, report: NameReport, state: &mut NodeState) {
+        state.apply(Update::Resolvers(report.resolvers.clone()));
+        self.report = report;
     }
 
-    /// Returns the reason why the server does not answer.
-    pub(crate) fn failure(&self) -> Option<&str> {
-        self.failure.as_deref()
+    pub(crate) fn report(&self) -> &NameReport {
+        &self.report
+    }
+
+    pub(crate) fn clients(&self) -> NameClients {
+        self.clients.clone()
+    }
+
+    /// Updates the clients. This must happen before a new interface carries traffic.
+    pub(crate) fn update_clients(&self, world: &World) {
+        *self.clients.0.write().unwrap_or_else(PoisonError::into_inner) = query::name_clients(world);
     }
 
     /// Returns the addresses at which the server answers. The list is empty while it has failed, because podman's containers
     /// would use no other server.
     pub(crate) fn servers(&self, world: &World) -> Vec<IpAddr> {
-        if self.failure.is_some() { Vec::new() } else { query::name_servers(world) }
+        if self.report.failure.is_some() { Vec::new() } else { query::name_servers(world) }
     }
 }

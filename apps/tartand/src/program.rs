@@ -152,7 +152,8 @@ fn run(config: &Config) -> anyhow::Result<End> {
     // Before this agent is ready: dockerd starts next, and gives containers up whose driver does not listen.
     let containers = start_containers(config, &inbox, &metrics)?;
     let internal = containers.as_ref().map(|containers| containers.internal_subnets()).unwrap_or_default();
-    let _names = config.containers.names.then(|| Names::start(inbox.clone(), internal)).transpose()?;
+    let start_names = || Names::start(inbox.clone(), cluster.clone(), agent.name_clients(), internal);
+    let _names = config.containers.names.then(start_names).transpose()?;
     let api = SocketApi::new(inbox, cluster.clone(), metrics).with_containers(containers);
     let server = server.serve(Arc::new(api))?;
     if let Some(folder) = &config.cni_config_dir {
@@ -201,7 +202,13 @@ fn start_containers(
     if matches!(config.store, StoreUrl::Kubernetes(_)) {
         return Ok(None);
     }
-    let containers = Containers::start(&config.containers, &config.run_dir, inbox.clone(), metrics.clone())?;
+    let containers = Containers::start(
+        &config.containers,
+        &config.run_dir,
+        &config.state_dir,
+        inbox.clone(),
+        metrics.clone(),
+    )?;
     Ok(Some(Arc::new(containers)))
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use tartan_model::{Cidr, ContainerId, Family, MAX_NAMES, Name, NameError, PodName};
+use tartan_model::{Cidr, ContainerId, Family, MAX_EXTRA_ADDRESSES, MAX_NAMES, Name, NameError, PodName};
 use tartan_objects::label::{LabelError, LabelKey, LabelValue, shorten};
 use thiserror::Error;
 
@@ -24,6 +24,8 @@ pub const NAMESPACE: &str = "default";
 const MAX_NAME: usize = 253;
 /// What the options begin with that give a container a label.
 const LABEL_PREFIX: &str = "tartan.";
+/// The option that lets a container use further addresses.
+pub const EXTRA_ADDRESSES: &str = "extra-addresses";
 /// What Docker's own options begin with.
 const DOCKER_PREFIX: &str = "com.docker.";
 
@@ -31,7 +33,7 @@ const DOCKER_PREFIX: &str = "com.docker.";
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum OptionError {
     /// Not a label.
-    #[error("option {key:?} is not served; an option gives a label, as in tartan.app=web")]
+    #[error("option {key:?} is not served; use {EXTRA_ADDRESSES}, or give a label, as in tartan.app=web")]
     Unknown {
         /// The option, shortened.
         key: String,
@@ -45,6 +47,17 @@ pub enum OptionError {
         #[source]
         source: LabelError,
     },
+    /// An entry of `extra-addresses` is neither an address nor a range.
+    #[error(
+        "option {EXTRA_ADDRESSES}: {0:?} is not an IP address or range; write, for example, 10.40.0.10+10.8.0.0/24"
+    )]
+    Address(String),
+    /// `extra-addresses` has too many entries.
+    #[error("option {EXTRA_ADDRESSES} has more than {MAX_EXTRA_ADDRESSES} entries; combine them into ranges")]
+    AddressCount,
+    /// Packets from an extra address would not be confined to the internal network.
+    #[error("option {EXTRA_ADDRESSES} is not supported in an internal network; remove it")]
+    Internal,
     /// Too many labels.
     #[error("more than {MAX_LABELS} options give labels; leave some out")]
     Count,
@@ -90,21 +103,52 @@ pub fn valid_labels(labels: BTreeMap<String, String>) -> BTreeMap<String, String
     labels.into_iter().filter(is_selectable).take(MAX_LABELS).collect()
 }
 
-/// The labels that options of a container's network give it: `tartan.app=web` is `app=web`.
-///
-/// # Errors
-/// When an option is neither a label nor Docker's own.
-pub fn option_labels<'a>(
-    options: impl IntoIterator<Item = (&'a str, &'a str)>,
-) -> Result<BTreeMap<String, String>, OptionError> {
-    let mut labels = BTreeMap::new();
-    for (key, value) in options.into_iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX)) {
-        let label =
-            key.strip_prefix(LABEL_PREFIX).ok_or_else(|| OptionError::Unknown { key: shorten(key) })?;
-        check_label(label, value).map_err(|source| OptionError::Label { key: shorten(key), source })?;
-        labels.insert(label.to_owned(), value.to_owned());
+/// The options of a container's interface.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InterfaceOptions {
+    /// Labels for policies: the option `tartan.app=web` gives the label `app=web`.
+    pub labels: BTreeMap<String, String>,
+    /// The ranges of the option `extra-addresses`, without overlaps.
+    pub extra_addresses: Vec<Cidr>,
+}
+
+impl InterfaceOptions {
+    /// Parses the options of an interface, which may be in an internal network. Docker's own options are skipped.
+    ///
+    /// # Errors
+    /// Fails if an option is unknown or invalid.
+    pub fn parse<'a>(
+        options: impl IntoIterator<Item = (&'a str, &'a str)>,
+        is_internal: bool,
+    ) -> Result<InterfaceOptions, OptionError> {
+        let mut parsed = InterfaceOptions::default();
+        for (key, value) in options.into_iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX)) {
+            if key == EXTRA_ADDRESSES {
+                parsed.extra_addresses =
+                    if is_internal { Err(OptionError::Internal) } else { parse_ranges(value) }?;
+                continue;
+            }
+            let label =
+                key.strip_prefix(LABEL_PREFIX).ok_or_else(|| OptionError::Unknown { key: shorten(key) })?;
+            check_label(label, value).map_err(|source| OptionError::Label { key: shorten(key), source })?;
+            parsed.labels.insert(label.to_owned(), value.to_owned());
+        }
+        if parsed.labels.len() > MAX_LABELS { Err(OptionError::Count) } else { Ok(parsed) }
     }
-    if labels.len() > MAX_LABELS { Err(OptionError::Count) } else { Ok(labels) }
+}
+
+/// Parses a list of addresses and ranges. A comma ends an option on the command line, so `+` and spaces also separate entries.
+fn parse_ranges(text: &str) -> Result<Vec<Cidr>, OptionError> {
+    let parse = |entry: &str| {
+        let range = entry.parse().map(Cidr::host).or_else(|_| entry.parse());
+        range.map_err(|_| OptionError::Address(shorten(entry)))
+    };
+    let entries = text.split(['+', ',', ' ']).filter(|entry| !entry.is_empty());
+    match entries.map(parse).collect::<Result<Vec<Cidr>, _>>()? {
+        ranges if ranges.is_empty() => Err(OptionError::Address(String::new())),
+        ranges if ranges.len() > MAX_EXTRA_ADDRESSES => Err(OptionError::AddressCount),
+        ranges => Ok(Cidr::aggregate(ranges)),
+    }
 }
 
 fn check_label(key: &str, value: &str) -> Result<(), LabelError> {
@@ -113,12 +157,12 @@ fn check_label(key: &str, value: &str) -> Result<(), LabelError> {
     Ok(())
 }
 
-/// The command that makes a Docker network of these ranges.
-pub fn network_command(subnets: &[Cidr]) -> String {
+/// Returns the command that creates a Docker network with these ranges.
+pub fn network_command(name: &str, subnets: &[Cidr]) -> String {
     let has_ipv6 = subnets.iter().any(|subnet| subnet.family() == Family::Ipv6);
     let ipv6 = if has_ipv6 { " --ipv6" } else { "" };
     let ranges: String = subnets.iter().map(|subnet| format!(" --subnet {subnet}")).collect();
-    format!("docker network create -d tartan --ipam-driver tartan{ipv6}{ranges} NAME")
+    format!("docker network create -d tartan --ipam-driver tartan{ipv6}{ranges} {name}")
 }
 
 #[cfg(test)]
@@ -157,6 +201,29 @@ mod tests {
         assert_eq!(valid_labels(many.collect()).len(), MAX_LABELS);
     }
 
+    fn option_labels<'a>(
+        options: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<BTreeMap<String, String>, OptionError> {
+        InterfaceOptions::parse(options, false).map(|options| options.labels)
+    }
+
+    #[test]
+    fn extra_addresses_are_merged_into_ranges() {
+        let parse = |text: &str| {
+            InterfaceOptions::parse([(EXTRA_ADDRESSES, text)], false).map(|it| it.extra_addresses)
+        };
+        let expected = ["10.8.0.0/24", "10.40.0.10/32", "fd00:8::/64"].map(|range| range.parse().unwrap());
+        assert_eq!(parse("10.40.0.10+10.8.0.0/24, 10.8.0.7 fd00:8::/64"), Ok(expected.to_vec()));
+        for wrong in ["", "web", "10.8.0.0/33"] {
+            assert_eq!(parse(wrong), Err(OptionError::Address(wrong.into())));
+        }
+        assert_eq!(parse(&"10.0.0.1+".repeat(MAX_EXTRA_ADDRESSES + 1)), Err(OptionError::AddressCount));
+        assert_eq!(
+            InterfaceOptions::parse([(EXTRA_ADDRESSES, "10.0.0.1")], true),
+            Err(OptionError::Internal)
+        );
+    }
+
     #[test]
     fn options_are_labels_or_refused() {
         let docker = ("com.docker.network.endpoint.exposedports", "[]");
@@ -167,7 +234,7 @@ mod tests {
         let refused = |key: &str, value: &str| option_labels([(key, value)]).unwrap_err().to_string();
         assert_eq!(
             refused("app", "web"),
-            r#"option "app" is not served; an option gives a label, as in tartan.app=web"#
+            r#"option "app" is not served; use extra-addresses, or give a label, as in tartan.app=web"#
         );
         assert!(refused("tartan.app", "a b").starts_with(r#"option tartan.app: "a b" is no label's value"#));
         assert!(refused("tartan.", "a").starts_with(r#"option tartan.: "" is no label"#));
@@ -179,11 +246,12 @@ mod tests {
     fn the_command_names_every_range() {
         let subnets = ["10.244.0.0/16", "fd00:10:244::/56"].map(|subnet| subnet.parse().unwrap());
         assert_eq!(
-            network_command(&subnets[..1]),
+            network_command("NAME", &subnets[..1]),
             "docker network create -d tartan --ipam-driver tartan --subnet 10.244.0.0/16 NAME"
         );
         assert!(
-            network_command(&subnets).contains(" --ipv6 --subnet 10.244.0.0/16 --subnet fd00:10:244::/56 ")
+            network_command("NAME", &subnets)
+                .contains(" --ipv6 --subnet 10.244.0.0/16 --subnet fd00:10:244::/56 ")
         );
     }
 }

@@ -14,7 +14,7 @@ use tartan_model::{
 };
 use tartan_objects::meta::nullable;
 
-use crate::cni::Added;
+use crate::cni::{AddedIp, AddedRoute};
 
 /// The type of every answer.
 pub const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.1+json";
@@ -22,6 +22,10 @@ pub const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.1+json";
 pub const DRIVER: &str = "tartan";
 /// The drivers' socket in the agent's run folder. dockerd finds it by `/usr/lib/docker/plugins/tartan.spec`.
 pub const SOCKET: &str = "docker.sock";
+/// Docker's configuration file, relative to the root directory.
+pub const DAEMON_CONFIG: &str = "etc/docker/daemon.json";
+/// A file in the agent's run folder, written when [`DAEMON_CONFIG`] is changed. A Docker that started earlier needs a restart.
+pub const RESTART_MARKER: &str = "docker-config-changed";
 /// The beginning of the address driver's methods.
 const IPAM: &str = "IpamDriver.";
 /// The key by which an address driver says what a network's gateway is, and which address is for one.
@@ -44,10 +48,7 @@ pub fn constant(method: &str) -> Option<Value> {
         // An address is released with its interface, and that goes with `DeleteEndpoint`.
         "IpamDriver.ReleaseAddress"
         | "IpamDriver.ReleasePool"
-        | "NetworkDriver.DeleteNetwork"
         | "NetworkDriver.Leave"
-        | "NetworkDriver.ProgramExternalConnectivity"
-        | "NetworkDriver.RevokeExternalConnectivity"
         | "NetworkDriver.DiscoverNew"
         | "NetworkDriver.DiscoverDelete" => json!({}),
         _ => return None,
@@ -144,6 +145,9 @@ pub struct GivenAddress {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CreateNetwork {
+    /// The network.
+    #[serde(rename = "NetworkID", default)]
+    pub network_id: String,
     /// How the network is to be.
     #[serde(default, deserialize_with = "nullable")]
     pub options: NetworkOptions,
@@ -180,6 +184,9 @@ pub struct PoolData {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CreateEndpoint {
+    /// Docker's network.
+    #[serde(rename = "NetworkID", default)]
+    pub network_id: String,
     /// The endpoint.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
@@ -212,6 +219,9 @@ pub struct EndpointOptions {
     /// `-p` and `-P`.
     #[serde(rename = "com.docker.network.portmap", default, deserialize_with = "nullable")]
     pub ports: Vec<PortBinding>,
+    /// True if another network is the container's gateway for IPv6 (Docker 28).
+    #[serde(rename = "com.docker.network.driver.no_proxy_6to4", default)]
+    pub is_ipv4_only: bool,
     /// `driver-opt`, and others of dockerd's.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
@@ -350,33 +360,27 @@ struct StaticRoute {
 }
 
 impl Joined {
-    /// The answer for an interface that was made under this name.
+    /// Returns the answer for an interface that was created under this name, with these of its routes.
     ///
     /// A default route goes by `Gateway`, because dockerd moves it by itself when networks come and go. Without a gateway it
     /// would add a second interface, past all policies, if that were not switched off.
-    pub fn new(interface: IfName, added: &Added) -> Joined {
+    pub fn new(interface: IfName, ips: &[AddedIp], routes: &[AddedRoute]) -> Joined {
         let gateway = |family: Family| {
             let default = Cidr::everything(family);
-            added.routes.iter().find(|route| route.dst == default).map(|route| route.gw)
+            routes.iter().find(|route| route.dst == default).map(|route| route.gw)
         };
-        let is_on_link = |hop: IpAddr| added.ips.iter().any(|ip| ip.address.network().contains(hop));
         let (gateway, gateway_ipv6) = (gateway(Family::Ipv4), gateway(Family::Ipv6));
-        // Of a routed container's interfaces only the one with the default route may have a route to the gateway: the kernel
-        // refuses a second one of the same destination. The others' routes are the agent's to add, and so are those beside a
-        // default route.
-        let to_gateway = [gateway, gateway_ipv6].into_iter().flatten().filter(|hop| !is_on_link(*hop));
-        let to_gateway =
-            to_gateway.map(|hop| StaticRoute { destination: Cidr::host(hop), route_type: 1, next_hop: None });
-        let has_gateway = |family: Family| match family {
-            Family::Ipv4 => gateway.is_some(),
-            Family::Ipv6 => gateway_ipv6.is_some(),
+        let on_link = |destination: Cidr| StaticRoute { destination, route_type: 1, next_hop: None };
+        // dockerd finds the interface of a route by looking up the next hop.
+        let lacks_route = |ip: &&AddedIp| {
+            !ip.address.network().contains(ip.gateway) && routes.iter().any(|route| route.gw == ip.gateway)
         };
-        let others = added.routes.iter().filter(|route| !has_gateway(route.dst.family()));
-        let others = others.filter(|route| is_on_link(route.gw));
-        let others = others.map(|route| StaticRoute {
-            destination: route.dst,
-            route_type: 0,
-            next_hop: Some(route.gw),
+        let to_gateway = ips.iter().filter(lacks_route).map(|ip| on_link(Cidr::host(ip.gateway)));
+        let others = routes.iter().filter(|route| route.dst.length() > 0).map(|route| {
+            match route.dst.first().is_multicast() {
+                true => on_link(route.dst),
+                false => StaticRoute { destination: route.dst, route_type: 0, next_hop: Some(route.gw) },
+            }
         });
         Joined {
             interface_name: InterfaceNames { src_name: interface, dst_prefix: "eth" },
@@ -389,7 +393,26 @@ impl Joined {
     }
 }
 
-/// `NetworkDriver.DeleteEndpoint`.
+/// `NetworkDriver.ProgramExternalConnectivity`: the endpoint has become its container's gateway, and gets the published ports.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct ProgramConnectivity {
+    /// The endpoint.
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: String,
+    /// The container's options.
+    #[serde(rename = "Options", default, deserialize_with = "nullable")]
+    pub options: EndpointOptions,
+}
+
+/// `NetworkDriver.DeleteNetwork`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct DeleteNetwork {
+    /// The network.
+    #[serde(rename = "NetworkID")]
+    pub network_id: String,
+}
+
+/// `NetworkDriver.DeleteEndpoint` and `NetworkDriver.RevokeExternalConnectivity`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct DeleteEndpoint {
     /// The endpoint.
@@ -409,10 +432,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use tartan_model::Mtu;
-
     use super::*;
-    use crate::cni::{AddedIp, AddedRoute, Interface};
 
     const ENDPOINT: &str = "c92739f05e0d4f2c8e6a3b1f9d7c5e4a2b0f8d6c4e3a1b9f7d5c3e2a0b8f6d4c";
 
@@ -468,22 +488,15 @@ mod tests {
 
     /// The answer for an interface with these addresses behind these gateways, and these routes.
     fn joined(ips: &[(&str, &str)], routes: &[(&str, &str)]) -> Value {
-        let end = || Interface { name: "tt0".parse().unwrap(), mac: "02:00:00:00:00:01".parse().unwrap() };
         let ip = |(address, gateway): &(&str, &str)| AddedIp {
             address: address.parse().unwrap(),
             gateway: gateway.parse().unwrap(),
         };
         let route =
             |(dst, gw): &(&str, &str)| AddedRoute { dst: dst.parse().unwrap(), gw: gw.parse().unwrap() };
-        let added = Added {
-            host: end(),
-            container: end(),
-            mtu: Mtu::ETHERNET,
-            ips: ips.iter().map(ip).collect(),
-            routes: routes.iter().map(route).collect(),
-            name_servers: Vec::new(),
-        };
-        serde_json::to_value(Joined::new("tdc92739f05e0d4".parse().unwrap(), &added)).unwrap()
+        let (ips, routes): (Vec<_>, Vec<_>) =
+            (ips.iter().map(ip).collect(), routes.iter().map(route).collect());
+        serde_json::to_value(Joined::new("tdc92739f05e0d4".parse().unwrap(), &ips, &routes)).unwrap()
     }
 
     #[test]
@@ -498,18 +511,21 @@ mod tests {
         );
         let bridged = [("10.244.1.2/26", "10.244.1.1")];
         assert_eq!(
-            joined(&bridged, &[("0.0.0.0/0", "10.244.1.1"), ("10.244.0.0/16", "10.244.1.1")]),
-            json!({"InterfaceName": names, "Gateway": "10.244.1.1"})
+            joined(&bridged, &[("0.0.0.0/0", "10.244.1.1"), ("224.0.0.0/4", "10.244.1.1")]),
+            json!({"InterfaceName": names, "Gateway": "10.244.1.1",
+                "StaticRoutes": [{"Destination": "224.0.0.0/4", "RouteType": 1}]})
         );
-        // A further network of a container leads to its pools only.
+        // An internal network leads to its pools only.
         assert_eq!(
             joined(&bridged, &[("10.244.0.0/16", "10.244.1.1")]),
             json!({"InterfaceName": names, "DisableGatewayService": true, "StaticRoutes": [
                 {"Destination": "10.244.0.0/16", "RouteType": 0, "NextHop": "10.244.1.1"}]})
         );
         assert_eq!(
-            joined(&routed, &[("10.244.0.0/16", "169.254.1.1"), ("fd00::/56", "fe80::1")]),
-            json!({"InterfaceName": names, "DisableGatewayService": true})
+            joined(&routed, &[("10.244.0.0/16", "169.254.1.1")]),
+            json!({"InterfaceName": names, "DisableGatewayService": true, "StaticRoutes": [
+                {"Destination": "169.254.1.1/32", "RouteType": 1},
+                {"Destination": "10.244.0.0/16", "RouteType": 0, "NextHop": "169.254.1.1"}]})
         );
     }
 }

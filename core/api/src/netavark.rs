@@ -15,7 +15,7 @@ use tartan_objects::meta::nullable;
 use thiserror::Error;
 
 use crate::cni::{Add, Added};
-use crate::container::{OptionError, option_labels, pod_named, valid_names};
+use crate::container::{InterfaceOptions, OptionError, pod_named, valid_names};
 use crate::rpc::SOCKET;
 
 /// The driver's name in podman: that of the plugin's file.
@@ -159,7 +159,6 @@ impl Network {
         let refused = [
             (!self.subnets.is_empty(), "--subnet", "addresses come from the pools of the ClusterNetwork"),
             (!self.routes.is_empty(), "--route", "containers reach everything that their node reaches"),
-            (self.internal, "--internal", "deny egress by a NetworkPolicy"),
         ];
         match refused.into_iter().find(|(is_asked, ..)| *is_asked) {
             Some((_, flag, advice)) => Err(PodmanError::NotServed { flag, advice }),
@@ -211,23 +210,27 @@ impl Attachment {
             return Err(PodmanError::Mac(mac));
         }
         let options = options.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        let is_internal = self.network.internal;
+        let InterfaceOptions { labels, extra_addresses } = InterfaceOptions::parse(options, is_internal)?;
         Ok(Add {
             key: self.key(),
             pod: pod_named(&self.container_name, &self.container_id)?,
             network: self.network.cluster_network()?,
             netns: netns.into(),
-            labels: option_labels(options)?,
+            labels,
             // A runtime's GC removes what is in a list of that name, and knows nothing of podman's containers.
             list: None,
             ips: static_ips.clone(),
             mac: *static_mac,
             uid: None,
-            host_ports: self.host_ports()?,
+            // podman passes the ports to each network of a container, and its own internal networks ignore them too.
+            host_ports: if is_internal { Vec::new() } else { self.host_ports()? },
             bandwidth: Bandwidth::default(),
             container: Some(Container {
-                runtime: Runtime::Podman,
                 names: valid_names(aliases.iter().map(String::as_str)),
-                awaits_labels: false,
+                is_internal,
+                extra_addresses,
+                ..Container::new(Runtime::Podman)
             }),
         })
     }
@@ -364,7 +367,6 @@ mod tests {
         for (key, value, flag) in [
             ("subnets", json!([{"subnet": "10.99.0.0/24"}]), "--subnet"),
             ("routes", json!([{"destination": "10.0.0.0/8", "gateway": "10.99.0.1"}]), "--route"),
-            ("internal", json!(true), "--internal"),
             ("options", json!({"mtu": "9000"}), "--opt mtu"),
         ] {
             let mut network = network.clone();

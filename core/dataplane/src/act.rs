@@ -397,7 +397,9 @@ impl KernelState {
 
 /// Whether two pairs of ranges of one set share a pair of addresses, or two ports of the node are the same.
 fn overlap(one: &Element, other: &Element) -> bool {
-    use crate::ElementValue::{CrossNetwork, EncryptedRange, HostPort, Masquerade, NoMasquerade, Receiver};
+    use crate::ElementValue::{
+        CrossNetwork, EncryptedRange, ExtraSource, HostPort, Internal, Masquerade, NoMasquerade, Receiver,
+    };
     match (&one.value, &other.value) {
         (
             HostPort { protocol, address, port, to },
@@ -410,6 +412,8 @@ fn overlap(one: &Element, other: &Element) -> bool {
         | (NoMasquerade(a, b), NoMasquerade(c, d))
         | (CrossNetwork(a, b), CrossNetwork(c, d)) => a.overlaps(c) && b.overlaps(d),
         (EncryptedRange(a), EncryptedRange(b)) => a.overlaps(b),
+        (Internal(a, b), Internal(c, d)) => a == c && b.overlaps(d),
+        (ExtraSource(a, _, b), ExtraSource(c, _, d)) => a == c && b.overlaps(d),
         (Receiver(a, b, _), Receiver(c, d, _)) => (a, b) == (c, d),
         _ => false,
     }

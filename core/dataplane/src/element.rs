@@ -25,6 +25,10 @@ pub enum ElementValue {
     Mac(IfName, Mac),
     /// Packets by this link, from this MAC address, may come from this address.
     Source(IfName, Mac, IpAddr),
+    /// Packets on this bridge port from this MAC address may also have a source address in this range.
+    ExtraSource(IfName, Mac, Cidr),
+    /// The pod with this address is internal, and may exchange packets with this range. One of its ranges contains the address.
+    Internal(IpAddr, Cidr),
     /// This is a node's address.
     Node(IpAddr),
     /// No pod sends to a node on this port: it is a tunnel's.
@@ -70,6 +74,7 @@ impl ElementValue {
         match self {
             ElementValue::Mac(link, _)
             | ElementValue::Source(link, ..)
+            | ElementValue::ExtraSource(link, ..)
             | ElementValue::Port(link)
             | ElementValue::Receiver(link, ..) => Some(link),
             ElementValue::Node(_)
@@ -79,7 +84,7 @@ impl ElementValue {
             ElementValue::Masquerade(..)
             | ElementValue::NoMasquerade(..)
             | ElementValue::CrossNetwork(..) => None,
-            ElementValue::HostPort { .. } | ElementValue::Itself(_) => None,
+            ElementValue::HostPort { .. } | ElementValue::Itself(_) | ElementValue::Internal(..) => None,
             ElementValue::EncryptedVxlan(..)
             | ElementValue::LocalPod(_)
             | ElementValue::EncryptedRange(_) => None,
@@ -97,6 +102,8 @@ impl ElementValue {
             ElementValue::Mac(..) => "macs",
             ElementValue::Source(_, _, IpAddr::V4(_)) => "sources_ipv4",
             ElementValue::Source(_, _, IpAddr::V6(_)) => "sources_ipv6",
+            ElementValue::ExtraSource(_, _, range) => by_family(range, ["extra_ipv4", "extra_ipv6"]),
+            ElementValue::Internal(_, range) => by_family(range, ["internal_ipv4", "internal_ipv6"]),
             ElementValue::Node(IpAddr::V4(_)) => "nodes_ipv4",
             ElementValue::Node(IpAddr::V6(_)) => "nodes_ipv6",
             ElementValue::Tunnel(..) => "tunnels",
@@ -129,6 +136,8 @@ impl ElementValue {
             ElementValue::Masquerade(..)
                 | ElementValue::NoMasquerade(..)
                 | ElementValue::CrossNetwork(..)
+                | ElementValue::ExtraSource(..)
+                | ElementValue::Internal(..)
                 | ElementValue::HostPort { .. }
                 | ElementValue::EncryptedRange(_)
                 | ElementValue::Receiver(..)
@@ -149,6 +158,8 @@ impl fmt::Display for Element {
         match &self.value {
             ElementValue::Mac(link, mac) => write!(f, "{link} . {mac}"),
             ElementValue::Source(link, mac, address) => write!(f, "{link} . {mac} . {address}"),
+            ElementValue::ExtraSource(link, mac, range) => write!(f, "{link} . {mac} . {range}"),
+            ElementValue::Internal(address, range) => write!(f, "{address} . {range}"),
             ElementValue::Node(address) | ElementValue::LocalPod(address) => write!(f, "{address}"),
             ElementValue::Tunnel(protocol, port) | ElementValue::Control(protocol, port) => {
                 write!(f, "{protocol} . {port}")

@@ -4,6 +4,7 @@
 //! Nothing in it names a pod or a peer: those are elements of its sets. A pod's interface that has no elements is shut.
 
 use serde::Serialize;
+use tartan_model::Family;
 
 use crate::chain::{BROADCAST, DEVICES, IPV4, IPV6, MULTICAST, PODS, PRIORITY, TCP, UDP, chain, is};
 use crate::nftables::{
@@ -70,8 +71,8 @@ pub fn parts_of<'a>(chains: impl IntoIterator<Item = &'a str>) -> Parts {
 
 /// Bridged pods: their frames pass here before the bridge looks at them.
 fn bridge(parts: Parts) -> Table {
-    let mut chains = checks();
-    chains.push(chain("resolution", [vec![stranger()], claims()].concat()));
+    let mut chains = checks(TableFamily::Bridge);
+    chains.push(chain("resolution", [vec![stranger()], claims(TableFamily::Bridge)].concat()));
     let rules = vec![
         not_a_pod(),
         vec![is(Field::EtherType, &[0x08, 0x00]), Statement::Goto("ipv4")],
@@ -95,6 +96,9 @@ fn bridge(parts: Parts) -> Table {
     }
     let mut sets = pod_sets();
     sets.push(set("ports", &[KeyType::IfName, KeyType::IfName]));
+    let extra =
+        |name, address| Set { holds: Holds::Ranges, ..set(name, &[KeyType::IfName, KeyType::Mac, address]) };
+    sets.extend([extra("extra_ipv4", KeyType::Ipv4), extra("extra_ipv6", KeyType::Ipv6)]);
     sets.extend(strays::sets());
     table(TableFamily::Bridge, sets, chains)
 }
@@ -103,7 +107,7 @@ fn bridge(parts: Parts) -> Table {
 fn inet(parts: Parts, by_programs: bool) -> Table {
     let mut chains = Vec::new();
     if !by_programs {
-        chains.extend(checks());
+        chains.extend(checks(TableFamily::Inet));
         let rules = vec![
             not_a_pod(),
             vec![is(Field::Nfproto, IPV4), Statement::Goto("ipv4")],
@@ -181,7 +185,7 @@ fn unjudged() -> [Chain; 2] {
 }
 
 fn arp() -> Table {
-    let pods = base("pods", Hook::Input, [vec![not_a_pod()], claims()].concat());
+    let pods = base("pods", Hook::Input, [vec![not_a_pod()], claims(TableFamily::Arp)].concat());
     table(TableFamily::Arp, vec![sources_ipv4()], vec![pods])
 }
 
@@ -195,18 +199,38 @@ fn stranger() -> Rule {
 }
 
 /// What ARP may claim.
-fn claims() -> Vec<Rule> {
+fn claims(table: TableFamily) -> Vec<Rule> {
     let of = |address| vec![Field::Iifname, Field::ArpSenderMac, address];
-    vec![
-        // A probe for the pod's own address claims nothing yet (RFC 5227, section 2.1.1).
-        vec![
-            is(Field::ArpSenderIpv4, &[0; 4]),
-            Statement::In("sources_ipv4", of(Field::ArpTargetIpv4)),
-            Statement::Accept,
-        ],
-        vec![Statement::NotIn("sources_ipv4", of(Field::ArpSenderIpv4)), deny(Reason::Arp)],
-        vec![Statement::Accept],
-    ]
+    let is_probe = || is(Field::ArpSenderIpv4, &[0; 4]);
+    // Docker 28 announces the address 0.0.0.0 whenever a container starts. That is no forgery, so it is not counted.
+    let mut rules = vec![vec![is_probe(), is(Field::ArpTargetIpv4, &[0; 4]), Statement::Drop]];
+    // A probe for the pod's own address claims nothing yet (RFC 5227, section 2.1.1).
+    let own = is_own(table, Family::Ipv4, &of(Field::ArpTargetIpv4));
+    rules.extend(own.map(|own| vec![is_probe(), own, Statement::Accept]));
+    rules
+        .push([is_foreign(table, Family::Ipv4, &of(Field::ArpSenderIpv4)), vec![deny(Reason::Arp)]].concat());
+    rules.push(vec![Statement::Accept]);
+    rules
+}
+
+/// Returns the sets with the source addresses that pods may use. Only bridged pods can have extra addresses.
+fn source_sets(table: TableFamily, family: Family) -> impl Iterator<Item = &'static str> {
+    let (assigned, extra) = match family {
+        Family::Ipv4 => ("sources_ipv4", "extra_ipv4"),
+        Family::Ipv6 => ("sources_ipv6", "extra_ipv6"),
+    };
+    [assigned].into_iter().chain((table == TableFamily::Bridge).then_some(extra))
+}
+
+/// Returns alternatives, one of which matches if a link, a MAC address and an IP address belong to one pod.
+fn is_own(table: TableFamily, family: Family, fields: &[Field]) -> impl Iterator<Item = Statement> + use<> {
+    let fields = fields.to_vec();
+    source_sets(table, family).map(move |set| Statement::In(set, fields.clone()))
+}
+
+/// Returns statements that all match if a link, a MAC address and an IP address do not belong to one pod.
+fn is_foreign(table: TableFamily, family: Family, fields: &[Field]) -> Vec<Statement> {
+    source_sets(table, family).map(|set| Statement::NotIn(set, fields.to_vec())).collect()
 }
 
 /// What a frame comes from: its link, its MAC address, and an address.
@@ -215,7 +239,7 @@ fn from(address: Field) -> Vec<Field> {
 }
 
 /// The chains for IP, those that are jumped to first.
-fn checks() -> Vec<Chain> {
+fn checks(table: TableFamily) -> Vec<Chain> {
     let stranger_ipv4 = chain("stranger_ipv4", vec![stranger(), vec![deny(Reason::Ipv4)]]);
     // What is all that TCP is asked for beside its source.
     let onward = |name, nodes, address| {
@@ -226,12 +250,12 @@ fn checks() -> Vec<Chain> {
         to_node(),
         onward("onward_ipv4", "nodes_ipv4", Field::Ipv4Destination),
         onward("onward_ipv6", "nodes_ipv6", Field::Ipv6Destination),
-        discovery(),
-        nobody(),
+        discovery(table),
+        nobody(table),
         stranger_ipv4,
         stranger_ipv6(),
-        ipv4(),
-        ipv6(),
+        ipv4(table),
+        ipv6(table),
     ]
 }
 
@@ -243,11 +267,11 @@ fn to_node() -> Chain {
     chain("to_node", rules)
 }
 
-fn discovery() -> Chain {
-    let foreign = Statement::NotIn("sources_ipv6", from(Field::NdTarget));
+fn discovery(table: TableFamily) -> Chain {
+    let foreign = is_foreign(table, Family::Ipv6, &from(Field::NdTarget));
     let rules = vec![
         vec![is(Field::IcmpType, &[134]), deny(Reason::Ra)],
-        vec![is(Field::IcmpType, &[136]), foreign, deny(Reason::Nd)],
+        [vec![is(Field::IcmpType, &[136])], foreign, vec![deny(Reason::Nd)]].concat(),
         vec![is(Field::IcmpType, &[137]), deny(Reason::Redirect)],
     ];
     chain("discovery", rules)
@@ -256,22 +280,21 @@ fn discovery() -> Chain {
 /// Packets from `::`, sent before a pod's interface has an address that it may use: it reports the groups that it
 /// listens to (RFC 3810, section 5.2.13), asks for routers, and asks whether somebody has its own address already
 /// (RFC 4862, section 5.4.2).
-fn nobody() -> Chain {
+fn nobody(table: TableFamily) -> Chain {
     let of_type = |kind: &'static [u8]| vec![is(Field::Protocol, ICMPV6), is(Field::IcmpType, kind)];
     let with = |mut rule: Rule, rest: Vec<Statement>| {
         rule.extend(rest);
         rule
     };
-    let own = Statement::In("sources_ipv6", from(Field::NdTarget));
-    let rules = vec![
+    let rules = [
         with(of_type(&[143]), vec![Statement::Accept]),
         with(of_type(&[131]), vec![Statement::Accept]),
         with(of_type(&[132]), vec![Statement::Accept]),
         with(of_type(&[133]), vec![Statement::Accept]),
-        with(of_type(&[135]), vec![own, Statement::Accept]),
-        vec![deny(Reason::Ipv6)],
     ];
-    chain("nobody", rules)
+    let own = is_own(table, Family::Ipv6, &from(Field::NdTarget));
+    let own = own.map(|own| with(of_type(&[135]), vec![own, Statement::Accept]));
+    chain("nobody", rules.into_iter().chain(own).chain([vec![deny(Reason::Ipv6)]]).collect())
 }
 
 fn stranger_ipv6() -> Chain {
@@ -283,9 +306,10 @@ fn stranger_ipv6() -> Chain {
     chain("stranger_ipv6", rules)
 }
 
-fn ipv4() -> Chain {
+fn ipv4(table: TableFamily) -> Chain {
     let rules = vec![
-        vec![Statement::NotIn("sources_ipv4", from(Field::Ipv4Source)), Statement::Goto("stranger_ipv4")],
+        [is_foreign(table, Family::Ipv4, &from(Field::Ipv4Source)), vec![Statement::Goto("stranger_ipv4")]]
+            .concat(),
         vec![is(Field::Protocol, TCP), Statement::Goto("onward_ipv4")],
         vec![is(Field::Protocol, ICMP), is(Field::IcmpType, &[5]), deny(Reason::Redirect)],
         // Servers answer to the client's port, from whichever they like (RFC 2131, section 4.1; RFC 8415, section 7.2).
@@ -296,9 +320,10 @@ fn ipv4() -> Chain {
     chain("ipv4", rules)
 }
 
-fn ipv6() -> Chain {
+fn ipv6(table: TableFamily) -> Chain {
     let rules = vec![
-        vec![Statement::NotIn("sources_ipv6", from(Field::Ipv6Source)), Statement::Goto("stranger_ipv6")],
+        [is_foreign(table, Family::Ipv6, &from(Field::Ipv6Source)), vec![Statement::Goto("stranger_ipv6")]]
+            .concat(),
         vec![is(Field::Protocol, TCP), Statement::Goto("onward_ipv6")],
         vec![is(Field::Protocol, ICMPV6), Statement::Jump("discovery")],
         vec![is(Field::Protocol, UDP), is(Field::SourcePort, &[2, 35]), deny(Reason::Dhcp)],

@@ -20,6 +20,7 @@ mod guard;
 mod guards;
 mod host_ports;
 mod kernel_state;
+pub mod name_server;
 pub mod nftables;
 mod plain;
 pub mod policy;

@@ -1,6 +1,7 @@
 //! nftables as data: tables, sets, chains and rules, as far as Tartan uses them (nft(8)).
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 
 use serde::Serialize;
 use tartan_model::Family;
@@ -182,6 +183,10 @@ pub enum Statement {
     /// The connection goes on to the address and port that a map of the same table has for these fields; without any, the
     /// rule does not hold.
     Redirect(Family, &'static str, Vec<Field>),
+    /// DNATs the connection to this address, and keeps its port.
+    RedirectTo(IpAddr),
+    /// Overwrites [`Field::SourcePort`] or [`Field::DestinationPort`] of this one packet, without connection tracking.
+    SetPort(Field, u16),
     /// No more of this base chain.
     Accept,
     /// The packet is gone.
@@ -247,6 +252,8 @@ pub enum Field {
     NdTarget,
     /// The network identifier of a VXLAN packet (RFC 7348, section 5).
     Vni,
+    /// Eight bytes of a UDP datagram's payload, at this offset.
+    UdpPayload(u8),
     /// Whether IPsec has decrypted the packet (1) or not (0), for packets that come in.
     WasDecrypted,
     /// Whether IPsec will encrypt the packet (1) or not (0), for packets that leave.

@@ -32,7 +32,7 @@ pub enum Reason {
     Control,
     /// Neither IP nor ARP, with a VLAN tag, or with headers that cannot be read.
     Other,
-    /// From one network to another.
+    /// From one network to another, or between an internal network and the outside.
     Across,
     /// A pod's packet on the underlay that is not encrypted and has to be.
     Plain,

@@ -20,7 +20,7 @@ const RAW: i32 = -300;
 const PORTS: (u16, u16) = (32768, 65535);
 
 /// Sets of pairs of ranges, source and destination, and of pods in a segment that are here.
-pub(crate) fn sets() -> [Set; 8] {
+pub(crate) fn sets() -> [Set; 10] {
     let pairs = |name, part: KeyType| Set { name, key: vec![part, part], holds: Holds::Ranges };
     let single = |name, part: KeyType| Set { name, key: vec![part], holds: Holds::Keys };
     [
@@ -30,6 +30,8 @@ pub(crate) fn sets() -> [Set; 8] {
         pairs("kept_ipv6", KeyType::Ipv6),
         pairs("across_ipv4", KeyType::Ipv4),
         pairs("across_ipv6", KeyType::Ipv6),
+        pairs("internal_ipv4", KeyType::Ipv4),
+        pairs("internal_ipv6", KeyType::Ipv6),
         single("local_ipv4", KeyType::Ipv4),
         single("local_ipv6", KeyType::Ipv6),
     ]
@@ -111,12 +113,26 @@ fn between_nodes(family: &'static [u8]) -> Rule {
     ]
 }
 
-/// Nothing is forwarded from one network to another, whatever its addresses were translated to.
+/// Nothing is forwarded from one network to another, whatever its addresses were translated to, and nothing between an internal
+/// pod and the outside.
 pub(crate) fn apart() -> [Chain; 2] {
     let across = |set, family, pair: fn() -> Vec<Field>| {
         vec![is(Field::Nfproto, family), Statement::In(set, pair()), deny(Reason::Across)]
     };
-    let rules = vec![across("across_ipv4", IPV4, ipv4), across("across_ipv6", IPV6, ipv6)];
+    // Only an internal pod's address is in the set when it is paired with itself.
+    let leaves = |set, family, pod, other| {
+        let (is_internal, is_outside) =
+            (Statement::In(set, vec![pod; 2]), Statement::NotIn(set, vec![pod, other]));
+        vec![is(Field::Nfproto, family), is_internal, is_outside, deny(Reason::Across)]
+    };
+    let rules = vec![
+        across("across_ipv4", IPV4, ipv4),
+        across("across_ipv6", IPV6, ipv6),
+        leaves("internal_ipv4", IPV4, Field::Ipv4Source, Field::Ipv4Destination),
+        leaves("internal_ipv4", IPV4, Field::Ipv4Destination, Field::Ipv4Source),
+        leaves("internal_ipv6", IPV6, Field::Ipv6Source, Field::Ipv6Destination),
+        leaves("internal_ipv6", IPV6, Field::Ipv6Destination, Field::Ipv6Source),
+    ];
     [
         chain("across", rules),
         base(APART, BaseKind::Filter, Hook::Forward, PRIORITY, vec![vec![Statement::Jump("across")]]),

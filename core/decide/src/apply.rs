@@ -30,6 +30,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             invalidate_local_hosts(world);
             Effects::default()
         }
+        Update::Resolvers(resolvers) => dirty(world.local.set_resolvers(resolvers).then_some(Scope::Node)),
         Update::OwnLabels(labels) => {
             world.local.set_labels(labels);
             invalidate_local_hosts(world);
@@ -153,6 +154,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::Added(key) => interfaces::finish_adding(world, &key),
         Update::RestoredEndpoint(endpoint) => interfaces::restore(world, endpoint),
         Update::Described(key, description) => interfaces::describe(world, key, description),
+        Update::HostPorts(key, ports) => interfaces::set_host_ports(world, key, ports)?,
         Update::MovedIntoContainer(key, netns, interface) => interfaces::edit(world, key, |endpoint| {
             (endpoint.netns, endpoint.inside) = (netns, Some(interface));
         }),

@@ -84,6 +84,10 @@ pub struct NodeChoice {
     pub speaks_bgp: bool,
     /// The addresses on which the DNS server for containers listens.
     pub name_servers: Vec<IpAddr>,
+    /// Addresses of the DNS server, each with the resolver that gets its queries while the agent is down.
+    pub fallback_resolvers: Vec<(IpAddr, IpAddr)>,
+    /// True if any pod has an internal interface.
+    pub has_internal_pods: bool,
 }
 
 /// The desired devices, addresses and routes of one network on this node.
@@ -230,6 +234,8 @@ pub struct EndpointChoice {
     /// True if policies evaluate stray frames at the pod's bridge port. These are frames that are not sent to one of
     /// the pod's assigned addresses, such as broadcast and multicast.
     pub is_receiver: bool,
+    /// The ranges from which the pod may send in addition to its assigned addresses.
+    pub extra_sources: Vec<Cidr>,
     /// The rows that enforce policies on this interface.
     pub policy_rows: Vec<PolicyRow>,
 }

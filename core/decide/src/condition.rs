@@ -81,6 +81,12 @@ pub enum Condition {
         "pod {pod} has an address of block {block}, which node {owner} now owns: other nodes do not reach it, and another pod may get its address; recreate the pod"
     )]
     BlockTakenOver { pod: PodName, block: Cidr, owner: NodeId },
+    /// An egress policy selects a container that has extra addresses.
+    #[error(
+        "{pod} cannot send from its extra addresses, because an egress policy selects it and such packets would evade the \
+         policy; exempt the container from egress policies, or remove its option extra-addresses"
+    )]
+    ExtraAddressesBlocked { pod: PodName },
     /// Pods on two nodes have the same address, because one node assigned it without knowing about the other pod.
     #[error("{address} is used by {pod} on {node} and {other} on {other_node}; delete one of the pods")]
     AddressInUseTwice {
@@ -224,6 +230,7 @@ impl Condition {
             Condition::MtuLowered { .. } => "MtuLowered",
             Condition::NoPath { reason, .. } => reason.code(),
             Condition::BlockTakenOver { .. } => "BlockTakenOver",
+            Condition::ExtraAddressesBlocked { .. } => "ExtraAddressesBlocked",
             Condition::AddressInUseTwice { .. } => "AddressInUseTwice",
             Condition::TooMuchPolicy { .. } | Condition::TooMuchHostPolicy { .. } => "PolicyTooLarge",
             Condition::NoTier { .. } => "TierMissing",
@@ -279,6 +286,7 @@ impl Condition {
                 | Condition::ReservedElsewhere { .. }
                 | Condition::BlockTakenOver { .. }
                 | Condition::AddressInUseTwice { .. }
+                | Condition::ExtraAddressesBlocked { .. }
                 | Condition::IdlePolicies { .. }
                 | Condition::NoTier { .. }
                 | Condition::IdleCallRules { .. }

@@ -1,17 +1,13 @@
-//! Support for Docker and podman containers: the subnets of the Docker network, DNS names, and labels that arrive late.
+//! Support for Docker and podman containers: the subnets of the Docker network, options of interfaces, and labels that arrive late.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use tartan_api::container::{NAME_SERVERS, name_of};
-use tartan_model::{
-    AttachmentKey, Cidr, Container, Endpoint, Family, NetworkName, Pool, PoolAccess, Runtime,
-};
+use tartan_model::{AttachmentKey, Cidr, Container, Direction, Endpoint, Family, Pool, PoolAccess, Runtime};
 use tartan_objects::network::Network;
 
 use crate::ipam::request::has_pool;
-use crate::workloads::names::{dns_names, other_names};
-use crate::{Phase, Refused, World};
+use crate::policy::endpoints::EndpointId;
+use crate::{Condition, Refused, World};
 
 /// The ClusterNetwork behind the Docker network `tartan`.
 const DOCKER_NETWORK: &str = "default";
@@ -43,53 +39,6 @@ pub fn docker_subnets(world: &World) -> Vec<Cidr> {
     if subnets.iter().any(|subnet| subnet.family() == Family::Ipv4) { subnets } else { Vec::new() }
 }
 
-/// Resolves a container name to its addresses on all nodes, or returns `None` if there are none. If the client is a
-/// local container, the result is limited to the client's networks, because it cannot reach any others.
-pub fn addresses_named(world: &World, name: &str, client: Option<IpAddr>) -> Option<Vec<IpAddr>> {
-    let name = name_of(name).ok()?;
-    let joined = client.and_then(|client| networks_joined(world, client));
-    let is_reached = |network: &NetworkName| joined.as_ref().is_none_or(|joined| joined.contains(network));
-    let own = world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving);
-    let own = own.map(|attached| &attached.endpoint);
-    let own = own.filter(|own| dns_names(&own.pod, other_names(own)).any(|it| *it == name));
-    let own = own.filter(|own| is_reached(&own.network));
-    let mut found: BTreeSet<IpAddr> = own.flat_map(|endpoint| &endpoint.addresses).copied().collect();
-    for node in world.workloads.nodes_with_name(&name).filter(|node| *node != world.local.id()) {
-        let published = world.workloads.published_by(&node);
-        let named = published.filter(|(_, it)| dns_names(&it.pod, &it.names).any(|it| *it == name));
-        let named = named
-            .filter_map(|(key, _)| world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam));
-        let named = named.filter(|remote| is_reached(remote.network));
-        found.extend(named.flat_map(|remote| remote.addresses));
-    }
-    (!found.is_empty()).then(|| found.into_iter().collect())
-}
-
-/// Returns the networks of the local container that has this address, or `None` if there is no such container.
-fn networks_joined(world: &World, address: IpAddr) -> Option<BTreeSet<&NetworkName>> {
-    let own = || world.workloads.interfaces();
-    let container = &own().find(|endpoint| endpoint.addresses.contains(&address))?.key.container;
-    let its = own().filter(|endpoint| endpoint.key.container == *container);
-    Some(its.map(|endpoint| &endpoint.network).collect())
-}
-
-/// Returns the addresses on which the DNS server for containers listens, one for each address family in use.
-pub fn name_servers(world: &World) -> Vec<IpAddr> {
-    if !world.workloads.serves_names() || !world.local.marks_addresses() || world.local.node().is_none() {
-        return Vec::new();
-    }
-    let is_carried = |server: &IpAddr| {
-        world.networks.iter().any(|network| world.ipam.carries(network, Family::of(*server)))
-    };
-    NAME_SERVERS.into_iter().filter(is_carried).collect()
-}
-
-/// Returns true if the DNS server is enabled but cannot get its addresses, because the kernel does not record which
-/// program added an address.
-pub fn lacks_name_servers(world: &World) -> bool {
-    world.workloads.serves_names() && !world.local.marks_addresses()
-}
-
 /// Returns true if an interface is blocked because the labels that policies need have not been reported yet.
 pub fn awaits_labels(world: &World, endpoint: &Endpoint) -> bool {
     endpoint.container.as_ref().is_some_and(|container| container.awaits_labels)
@@ -103,4 +52,34 @@ pub fn awaits_labels(world: &World, endpoint: &Endpoint) -> bool {
 pub(crate) fn is_podman_primary(key: &AttachmentKey, container: Option<&Container>) -> Option<bool> {
     let is_of_podman = container.is_some_and(|container| container.runtime == Runtime::Podman);
     is_of_podman.then(|| key.interface.as_str() == "eth0")
+}
+
+/// Returns the ranges with which one address of an internal interface may exchange packets: those that the interface has routes
+/// to, and those that never leave a link. The ranges do not overlap.
+pub(crate) fn internal_ranges(endpoint: &Endpoint, address: IpAddr) -> Vec<Cidr> {
+    let family = Family::of(address);
+    let on_link = match family {
+        Family::Ipv4 => Some(Cidr::host(Ipv4Addr::BROADCAST.into())),
+        Family::Ipv6 => Cidr::containing([0xfe80, 0, 0, 0, 0, 0, 0, 0].into(), 10),
+    };
+    let ranges = endpoint.routes.iter().copied().filter(|range| range.family() == family);
+    Cidr::aggregate(ranges.chain(on_link).chain([Cidr::multicast(family), Cidr::host(address)]))
+}
+
+/// Returns the extra ranges from which an interface may send.
+///
+/// # Errors
+/// Policies identify a sender by its assigned address, so packets from another address would evade an egress policy. An interface
+/// that such a policy selects therefore loses its extra addresses.
+pub(crate) fn extra_sources<'a>(world: &World, endpoint: &'a Endpoint) -> Result<&'a [Cidr], Box<Condition>> {
+    let ranges = endpoint.container.as_ref().map(|it| it.extra_addresses.as_slice()).unwrap_or_default();
+    if ranges.is_empty() || !world.local.is_ready() {
+        return Ok(&[]);
+    }
+    let identities = world.policy.engine().identities_of(&EndpointId::pod(world.local.id(), &endpoint.key));
+    let mut directions = Direction::ALL.into_iter().zip(identities);
+    match directions.any(|(direction, identity)| direction == Direction::Egress && identity.is_some()) {
+        true => Err(Box::new(Condition::ExtraAddressesBlocked { pod: endpoint.pod.clone() })),
+        false => Ok(ranges),
+    }
 }

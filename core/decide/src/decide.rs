@@ -14,14 +14,15 @@ use tartan_paths::{PathSelection, RejectedPath, vxlan_device};
 
 use crate::bgp::gaps;
 use crate::ipam::{blocks, request};
-use crate::lower::endpoint::{has_loopback_ports, host_mac};
+use crate::lower::endpoint::{has_loopback_ports, host_mac, own_gateway};
 use crate::networks::{egress, pools};
 use crate::paths::{Traffic, pool_containing};
 use crate::policy::{table, warnings};
 use crate::workloads::names::other_names;
 use crate::{
     Attached, Bridge, Choice, Condition, Decision, EndpointChoice, GATEWAY_IPV4, GATEWAY_IPV6, NetworkChoice,
-    NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, bgp, containers, paths, segment,
+    NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, bgp, containers, dns, paths,
+    segment,
 };
 
 /// Returns the desired state of a scope. The decision for an unknown scope is empty.
@@ -69,7 +70,7 @@ fn decide_node(world: &World) -> Decision {
     let links = links.chain(world.local.router_links().iter().map(|link| &link.name));
     let forward_from = links.filter(|_| forward.contains(&Family::Ipv4)).cloned().collect();
     let by_routers = world.local.router_links().iter().flat_map(|link| &link.addresses);
-    let name_servers = containers::name_servers(world);
+    let name_servers = dns::name_servers(world);
     let choice = NodeChoice {
         enable_ipv6_on_lo: on_loopback && world.local.marks_addresses()
             || name_servers.iter().any(IpAddr::is_ipv6),
@@ -100,6 +101,8 @@ fn decide_node(world: &World) -> Decision {
         has_host_ports: world.workloads.endpoints().any(|attached| !attached.endpoint.host_ports.is_empty()),
         speaks_bgp: bgp::bgp_speaker(world).is_some(),
         name_servers,
+        fallback_resolvers: dns::fallback_resolvers(world),
+        has_internal_pods: world.workloads.interfaces().any(Endpoint::is_internal),
     };
     let no_uplink = world.local.no_uplink().into_iter().cloned().map(Condition::NoUplink);
     Decision {
@@ -295,6 +298,7 @@ fn decide_endpoint(world: &World, key: &AttachmentKey) -> Decision {
     conditions.extend(taken_over(world, endpoint));
     conditions.extend(segment::address_in_use_twice(world, endpoint).filter(|_| !leaving));
     conditions.extend(table::over_limit(world, endpoint));
+    conditions.extend(containers::extra_sources(world, endpoint).err().map(|blocked| *blocked));
     let mtu = served.and_then(|network| paths::pod_mtu(world, network));
     // Without an MTU the link stays down, so the fallback value does not matter.
     let choice =
@@ -330,11 +334,16 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     let may_take_sleeve = network.is_some_and(|network| paths::may_take_sleeve(world, network));
     let in_segment = network.is_some_and(Network::is_segment);
     let network_of = |(address, block): (&IpAddr, &Cidr)| {
-        pod_network(world, &endpoint.network, endpoint.attachment, *address, block)
+        let network = pod_network(world, &endpoint.network, endpoint.attachment, *address, block);
+        PodNetwork {
+            gateway: own_gateway(&endpoint, Family::of(*address)).unwrap_or(network.gateway),
+            ..network
+        }
     };
     let networks = endpoint.addresses.iter().zip(&endpoint.blocks).map(network_of).collect();
     let awaits_labels = open && containers::awaits_labels(world, &endpoint);
     EndpointChoice {
+        extra_sources: containers::extra_sources(world, &endpoint).unwrap_or_default().to_vec(),
         is_receiver: table::evaluates_stray_frames(world, &endpoint),
         endpoint,
         mtu,

@@ -23,6 +23,7 @@ mod choice;
 mod condition;
 mod containers;
 mod decide;
+mod dns;
 mod ipam;
 mod local;
 mod lower;
@@ -47,6 +48,7 @@ pub use choice::{
     PeerStations, PodNetwork, RetriedPath, SegmentChoice,
 };
 pub use condition::Condition;
+pub use dns::AddressOwner;
 pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
 pub use ipam::request::{AddressRequest, Reservation};
 pub use ipam::state::{AddressInBlock, Allocations, Loan};

@@ -36,6 +36,8 @@ pub struct LocalNode {
     unreachable: Vec<NodeId>,
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
     store_servers: BTreeSet<SocketAddr>,
+    /// The host's DNS resolvers that containers can reach, in the host's order.
+    resolvers: Vec<IpAddr>,
     /// The addresses of Services that have an endpoint on this node and are announced only by such nodes.
     local_services: BTreeSet<IpAddr>,
     in_sync: bool,
@@ -56,6 +58,7 @@ impl LocalNode {
             sleeve: None,
             unreachable: Vec::new(),
             store_servers: BTreeSet::new(),
+            resolvers: Vec::new(),
             local_services: BTreeSet::new(),
             in_sync: false,
         }
@@ -157,6 +160,14 @@ impl LocalNode {
 
     pub(crate) fn store_servers(&self) -> &BTreeSet<SocketAddr> {
         &self.store_servers
+    }
+
+    pub(crate) fn resolvers(&self) -> &[IpAddr] {
+        &self.resolvers
+    }
+
+    pub(crate) fn set_resolvers(&mut self, resolvers: Vec<IpAddr>) -> bool {
+        assign(&mut self.resolvers, resolvers)
     }
 
     pub(crate) fn local_services(&self) -> &BTreeSet<IpAddr> {

@@ -6,13 +6,13 @@ pub(crate) mod endpoint;
 pub(crate) mod segment;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{
     Address, Element, ElementValue, Fdb, Link, LinkKind, Neighbor, NetnsToken, NextHops, Parts, Protocol,
-    Route, RouteKind, Row, Ruleset, Scope as AddressScope, Sysctl, SysctlKey,
+    Route, RouteKind, Row, Ruleset, Scope as AddressScope, Sysctl, SysctlKey, name_server,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
 use tartan_objects::network::VxlanDriver;
@@ -82,6 +82,9 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
     let sysctls = by_link.chain(forward.chain(from).map(|key| Sysctl { key, value: 1 })).map(Row::Sysctl);
     let mut rows = lower_egress(node);
     rows.extend(node.name_servers.iter().map(|address| own_address(&IfName::LOOPBACK, *address)));
+    rows.extend(
+        node.fallback_resolvers.iter().flat_map(|(server, resolver)| lower_fallback(*server, *resolver)),
+    );
     rows.extend(node.sleeve.iter().flat_map(|mtu| lower_sleeve(node, *mtu)));
     for table in POD_TABLES {
         rows.extend(node.addresses.iter().map(|address| element(table, ElementValue::Node(*address))));
@@ -92,6 +95,15 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
     }
     rows.extend(sysctls);
     rows
+}
+
+/// Returns the rows that forward DNS queries to a resolver. While the agent runs, the table of
+/// [`tartan_dataplane::name_server`] takes the queries first.
+fn lower_fallback(server: IpAddr, resolver: IpAddr) -> [Row; 2] {
+    let (address, port) = (Some(server), name_server::PORT);
+    let to = SocketAddr::new(resolver, port);
+    [Protocol::Udp, Protocol::Tcp]
+        .map(|protocol| element(TableFamily::Inet, ElementValue::HostPort { protocol, address, port, to }))
 }
 
 /// Returns the rows for the TUN device from which the sleeve reads packets.
@@ -121,9 +133,9 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
     let egress = node.egress.as_ref();
     let parts = egress.map(|out| Parts {
         masquerade: !out.masquerade.is_empty(),
-        isolation: !out.cross_network.is_empty(),
+        isolation: !out.cross_network.is_empty() || node.has_internal_pods,
         judged: node.has_bridge_policy,
-        host_ports: node.has_host_ports,
+        host_ports: node.has_host_ports || !node.fallback_resolvers.is_empty(),
     });
     let mut rows = vec![Row::Ruleset(Ruleset { intact: true, parts, refuses_plain: node.refuses_plain })];
     let all = |pairs: &[(Cidr, Cidr)], member: fn(Cidr, Cidr) -> ElementValue| {

@@ -17,10 +17,9 @@ pub use crate::bgp::{
     bgp_blocks_of, bgp_peers, bgp_prefixes, bgp_speaker, has_bgp_failover, learned_route_context,
     routers_off_uplink,
 };
-pub use crate::containers::{
-    addresses_named, awaits_labels, docker_subnets, lacks_name_servers, name_servers, subnet_network,
-};
+pub use crate::containers::{awaits_labels, docker_subnets, subnet_network};
 pub use crate::decide::decide;
+pub use crate::dns::{address_owner, addresses_named, lacks_name_servers, name_clients, name_servers};
 pub use crate::ipam::blocks::pool_blocks;
 pub use crate::ipam::request::{admits, admits_pod};
 pub use crate::networks::conflict::{conflicts, pool_conflict};

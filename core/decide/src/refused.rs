@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use tartan_api::container::network_command;
 use tartan_ipam::IpamError;
 use tartan_model::{AttachmentKey, Cidr, Family, HostPort, Name, NetworkName, NoUplink, PodName};
 use thiserror::Error;
@@ -20,10 +19,10 @@ pub enum Refused {
     )]
     NoNetwork(NetworkName),
     /// The subnet of a Docker network is not a pool of any ClusterNetwork.
-    #[error("{subnet} is no pool of a ClusterNetwork; {}", subnet_advice(subnets))]
+    #[error("{subnet} is no pool of a ClusterNetwork; {}", subnet_advice(subnet, subnets))]
     NoSubnet {
         subnet: Cidr,
-        /// The subnets that the Docker network could use instead.
+        /// The subnets of the Docker network `tartan`. Empty if the cluster has no network yet.
         subnets: Vec<Cidr>,
     },
     /// This node does not serve the network, because of a conflict.
@@ -104,6 +103,12 @@ pub enum Refused {
     /// Another pod already uses a requested host port.
     #[error("{port} of this node leads to pod {pod}; delete that pod or choose another port")]
     HostPortTaken { port: HostPort, pod: PodName },
+    /// Extra addresses were requested in a network in which other nodes could not reach them.
+    #[error(
+        "extra addresses need a network that is one Ethernet segment across all nodes, as the preset weave is; network {0} \
+         routes only the addresses that it assigns"
+    )]
+    NoSegment(NetworkName),
     #[error("container {} has interface {} already; delete it first", key.container, key.interface)]
     Exists { key: AttachmentKey },
 }
@@ -129,6 +134,7 @@ impl Refused {
             | Refused::BadAddress(_)
             | Refused::NotHeld { .. }
             | Refused::NotFree(_)
+            | Refused::NoSegment(_)
             | Refused::Exists { .. } => false,
         }
     }
@@ -140,10 +146,10 @@ fn no_address_suffix(reason: Option<&NoFreeBlock>) -> String {
 }
 
 /// Returns the advice in the [`Refused::NoSubnet`] message.
-fn subnet_advice(subnets: &[Cidr]) -> String {
+fn subnet_advice(subnet: &Cidr, subnets: &[Cidr]) -> String {
     match subnets {
         [] => "apply a ClusterNetwork named default with an IPv4 pool first: tartan init".into(),
-        _ => format!("name the network's pool: {}", network_command(subnets)),
+        _ => format!("create a network with it first: tartan network create NAME --pool {subnet}"),
     }
 }
 

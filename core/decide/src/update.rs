@@ -36,6 +36,8 @@ pub enum Update {
     GossipsAt(tartan_model::Port),
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
     StoreServers(BTreeSet<SocketAddr>),
+    /// The host's DNS resolvers that containers can reach, in the host's order.
+    Resolvers(Vec<IpAddr>),
     /// The labels from this node's configuration.
     OwnLabels(BTreeMap<String, String>),
     /// The interface that leads to other nodes, or the reason why there is none.
@@ -143,6 +145,8 @@ pub enum Update {
     RestoredEndpoint(Endpoint),
     /// Docker or podman has reported the names and labels of a running container.
     Described(AttachmentKey, Description),
+    /// Replaces the host ports of an interface. Docker moves them whenever it chooses another network as a container's gateway.
+    HostPorts(AttachmentKey, Vec<HostPort>),
     /// Docker has moved an interface into its container. Carries the network namespace and the interface's name there.
     MovedIntoContainer(AttachmentKey, NetnsPlace, IfName),
     /// The container runtime requests the removal of a pod's interface (CNI DEL).

@@ -117,6 +117,15 @@ impl Cidr {
         }
     }
 
+    /// Returns the range of multicast addresses (RFC 5771 and RFC 4291).
+    pub fn multicast(family: Family) -> Cidr {
+        let (first, length) = match family {
+            Family::Ipv4 => (IpAddr::from([224, 0, 0, 0]), 4),
+            Family::Ipv6 => (IpAddr::from([0xff00, 0, 0, 0, 0, 0, 0, 0]), 8),
+        };
+        Cidr::containing(first, length).unwrap_or_else(|| Cidr::host(first))
+    }
+
     /// The family.
     pub fn family(&self) -> Family {
         Family::of(self.0.network())

@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Name;
+use crate::{Cidr, Name};
 
 /// The most names of a container beside that of its pod.
 pub const MAX_NAMES: usize = 16;
+/// Maximum number of extra addresses and ranges of one interface.
+pub const MAX_EXTRA_ADDRESSES: usize = 256;
 
 /// A container runtime that asks for interfaces without CNI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,4 +31,32 @@ pub struct Container {
     /// Its runtime has not told its labels yet, by which policies select it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_labels: bool,
+    /// True if the interface exchanges packets only within its network (`--internal`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_internal: bool,
+    /// Ranges from which the container may send in addition to its assigned addresses. They do not overlap.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extra_addresses: Vec<Cidr>,
+    /// Distinguishes the interfaces of one container, whose gateways and route metrics must differ. The agent assigns it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ordinal: u8,
+}
+
+impl Container {
+    /// Returns a container without further names or options.
+    pub const fn new(runtime: Runtime) -> Container {
+        Container {
+            runtime,
+            names: Vec::new(),
+            awaits_labels: false,
+            is_internal: false,
+            extra_addresses: Vec::new(),
+            ordinal: 0,
+        }
+    }
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u8) -> bool {
+    *number == 0
 }

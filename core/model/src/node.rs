@@ -274,6 +274,11 @@ impl Endpoint {
         self.inside.as_ref().unwrap_or(&self.key.interface)
     }
 
+    /// Returns true if the interface exchanges packets only within its network.
+    pub fn is_internal(&self) -> bool {
+        self.container.as_ref().is_some_and(|container| container.is_internal)
+    }
+
     /// Whether the pod's end is still in the node's own namespace: Docker moves it into the container's, which it makes later.
     pub fn is_outside(&self) -> bool {
         self.netns.is_unmade()

@@ -68,6 +68,8 @@ pub(crate) fn place(element: &ElementValue, link: u32) -> Option<Place> {
         | ElementValue::CrossNetwork(..)
         | ElementValue::HostPort { .. }
         | ElementValue::Itself(_)
+        | ElementValue::ExtraSource(..)
+        | ElementValue::Internal(..)
         | ElementValue::EncryptedVxlan(..)
         | ElementValue::EncryptedRange(_)
         | ElementValue::Receiver(..)

@@ -1,87 +1,141 @@
-//! From the bytes of a question to those of its answer.
+//! Decides whether a query is answered from the directory or relayed, and builds the server's own replies.
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
 
-use async_trait::async_trait;
-use hickory_server::net::NetError;
-use hickory_server::net::runtime::TokioTime;
-use hickory_server::net::xfer::Protocol;
-use hickory_server::proto::op::MessageType;
-use hickory_server::proto::rr::Record;
-use hickory_server::proto::serialize::binary::BinEncoder;
-use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
-use hickory_server::zone_handler::{Catalog, MessageResponse};
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, ResponseCode};
+use hickory_proto::rr::{DNSClass, Record};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
-use crate::Directory;
+use crate::relay::{self, Transport};
+use crate::resolvers::Upstream;
+use crate::zone::{Found, Lookup};
+use crate::{Client, Directory, NotNow};
 
-/// The longest answer by UDP to a client that says nothing of its length (RFC 1035, section 4.2.1).
-const PLAIN: u16 = 512;
-/// The longest to any other: it fits the least MTU of IPv6, so that no link splits it. What is longer comes by TCP.
-const LONGEST: u16 = 1232;
+/// The longest UDP reply to a client without EDNS (RFC 1035, section 4.2.1).
+const MAX_PLAIN: u16 = 512;
+/// The longest UDP reply of the server's own. It fits the minimum MTU of IPv6, so that no link fragments it.
+const MAX_EDNS: u16 = 1232;
+/// How long a lookup in the directory may take.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a lookup may delay a query that is probably for the host's resolvers.
+const GUESS_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Answers questions by the zones of the moment.
+/// Answers queries.
 pub(crate) struct Answers {
-    zones: watch::Receiver<Arc<Catalog>>,
+    upstreams: watch::Receiver<Arc<[Upstream]>>,
     directory: Arc<dyn Directory>,
 }
 
+/// A query from a client that is served.
+pub(crate) struct Request {
+    bytes: Vec<u8>,
+    message: Message,
+    address: IpAddr,
+    client: Client,
+    transport: Transport,
+}
+
 impl Answers {
-    pub(crate) fn new(zones: watch::Receiver<Arc<Catalog>>, directory: Arc<dyn Directory>) -> Answers {
-        Answers { zones, directory }
+    pub(crate) fn new(upstreams: watch::Receiver<Arc<[Upstream]>>, directory: Arc<dyn Directory>) -> Answers {
+        Answers { upstreams, directory }
     }
 
-    /// The answer; None for what is no question, and for clients that are not served.
-    pub(crate) async fn to(
-        &self,
-        question: Vec<u8>,
-        client: SocketAddr,
-        protocol: Protocol,
-    ) -> Option<Vec<u8>> {
-        let request = Request::from_bytes(question, client, protocol).ok()?;
-        // Two servers that answer each other's answers would go on for ever.
-        if request.metadata.message_type == MessageType::Response || !self.directory.serves(client.ip()) {
-            return None;
-        }
-        let zones = self.zones.borrow().clone();
-        let (sender, answer) = channel();
-        zones.handle_request::<_, TokioTime>(&request, Reply { sender, protocol }).await;
-        answer.try_recv().ok()
+    /// Parses a query. Returns `None` for other messages, and for clients that get no reply.
+    pub(crate) fn accept(&self, bytes: Vec<u8>, address: IpAddr, transport: Transport) -> Option<Request> {
+        let client = Some(self.directory.client(address)).filter(|client| *client != Client::Ignored)?;
+        let message = Message::from_vec(&bytes).ok()?;
+        // Two servers that reply to each other's replies would never stop.
+        let is_query = message.metadata.message_type == MessageType::Query;
+        is_query.then_some(Request { bytes, message, address, client, transport })
     }
-}
 
-/// Takes an answer from hickory.
-#[derive(Clone)]
-struct Reply {
-    sender: Sender<Vec<u8>>,
-    protocol: Protocol,
-}
-
-#[async_trait]
-impl ResponseHandler for Reply {
-    async fn send_response<'a>(
-        &mut self,
-        response: MessageResponse<
-            '_,
-            'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-        >,
-    ) -> Result<ResponseInfo, NetError> {
-        let longest = match self.protocol {
-            Protocol::Udp => response.edns().map_or(PLAIN, |edns| edns.max_payload().min(LONGEST)),
-            _ => u16::MAX,
+    /// Returns the server's own reply, or `None` if the query is to be relayed.
+    pub(crate) async fn own_reply(&self, request: &Request) -> Option<Vec<u8>> {
+        let failure = |code| Some(request.reply(code, false, Vec::new()));
+        let query = match request.message.queries.as_slice() {
+            _ if request.message.metadata.op_code != OpCode::Query => return failure(ResponseCode::NotImp),
+            [query] => query.clone(),
+            _ => return failure(ResponseCode::FormErr),
         };
-        let mut answer = Vec::new();
-        let mut encoder = BinEncoder::new(&mut answer);
-        encoder.set_max_size(longest);
-        let info = response.destructive_emit(&mut encoder)?;
-        // The receiver lives until the question is answered.
-        let _ = self.sender.send(answer);
-        Ok(info)
+        let is_member = matches!(request.client, Client::Member | Client::InternalMember);
+        let lookup = Lookup::of(&query, is_member).filter(|_| query.query_class() == DNSClass::IN);
+        let found = match lookup {
+            Some(lookup) => self.find(lookup, request).await,
+            None => Found::Elsewhere,
+        };
+        match found {
+            Found::Records(mut records) => {
+                // Many clients use only the first address. The random ID of the query chooses which one that is.
+                let first = usize::from(request.message.metadata.id) % records.len().max(1);
+                records.rotate_left(first);
+                Some(request.reply(ResponseCode::NoError, true, records))
+            }
+            // Without a SOA record, no resolver caches this reply (RFC 2308, section 5).
+            Found::NoName => Some(request.reply(ResponseCode::NXDomain, true, Vec::new())),
+            Found::Unknown => failure(ResponseCode::ServFail),
+            Found::Declined => failure(ResponseCode::Refused),
+            Found::Elsewhere if request.client == Client::InternalMember => failure(ResponseCode::Refused),
+            Found::Elsewhere => None,
+        }
+    }
+
+    async fn find(&self, lookup: Lookup, request: &Request) -> Found {
+        let (directory, client, fallback) = (self.directory.clone(), request.address, lookup.fallback());
+        let limit = if lookup.is_guess() { GUESS_TIMEOUT } else { LOOKUP_TIMEOUT };
+        let mut task = spawn_blocking(move || lookup.find(&*directory, client));
+        let found = timeout(limit, &mut task).await;
+        // A lookup that has not begun must not stay in the queue.
+        task.abort();
+        found.ok().and_then(Result::ok).unwrap_or(Err(NotNow)).unwrap_or(fallback)
+    }
+
+    /// Returns the reply of the first resolver that has one.
+    pub(crate) async fn relay(&self, request: &Request) -> Vec<u8> {
+        let upstreams = self.upstreams.borrow().clone();
+        let mut last = None;
+        for upstream in upstreams.iter() {
+            match relay::exchange(upstream, &request.bytes, &request.message, request.transport).await {
+                Ok(reply) if relay::is_final(&reply) => return reply,
+                Ok(reply) => last = Some(reply),
+                Err(_) => {}
+            }
+        }
+        let code = if upstreams.is_empty() { ResponseCode::Refused } else { ResponseCode::ServFail };
+        last.unwrap_or_else(|| request.reply(code, false, Vec::new()))
+    }
+}
+
+impl Request {
+    fn reply(&self, code: ResponseCode, is_authoritative: bool, answers: Vec<Record>) -> Vec<u8> {
+        let asked = &self.message.metadata;
+        let mut reply = Message::error_msg(asked.id, asked.op_code, code);
+        reply.metadata.authoritative = is_authoritative;
+        reply.metadata.recursion_desired = asked.recursion_desired;
+        reply.metadata.recursion_available = true;
+        reply.queries.extend(self.message.queries.first().cloned());
+        reply.answers = answers;
+        if self.message.edns.is_some() {
+            let mut edns = Edns::new();
+            edns.set_max_payload(MAX_EDNS);
+            reply.set_edns(edns);
+        }
+        let limit = match self.transport {
+            Transport::Udp => self.message.max_payload().clamp(MAX_PLAIN, MAX_EDNS),
+            Transport::Tcp => u16::MAX,
+        };
+        loop {
+            let bytes = reply.to_vec().unwrap_or_default();
+            if bytes.len() <= usize::from(limit) || reply.answers.is_empty() {
+                return bytes;
+            }
+            // Some clients never retry over TCP, so the reply keeps the addresses that fit.
+            let fitting = reply.answers.len() * usize::from(limit) / bytes.len();
+            reply.answers.truncate(fitting);
+            reply.metadata.truncation = true;
+        }
     }
 }

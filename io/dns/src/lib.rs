@@ -1,19 +1,19 @@
-//! A DNS server for containers. It answers for names in `tartan.` from a [`Directory`], and forwards all others to the host's resolvers.
+//! A DNS server for containers. It answers for containers' names and addresses from a [`Directory`], and relays all other queries
+//! to the host's resolvers.
 //!
-//! Messages, zones and the way to the resolvers are hickory's. Its `Server` is not used: it takes any number of connections, each of
-//! which costs the agent a descriptor, and logs every question.
+//! Relayed messages are not rewritten or cached (RFC 5625), so DNSSEC records and flags reach the client as the resolver sent them.
 
 mod answer;
+mod relay;
 mod resolvers;
 mod slots;
 mod socket;
 #[cfg(test)]
 mod tests;
-mod upstream_sockets;
 mod zone;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -29,7 +29,6 @@ use answer::Answers;
 use resolvers::Resolvers;
 use slots::Limit;
 use socket::Sockets;
-use zone::ContainerZone;
 
 /// The file that names the host's resolvers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -39,19 +38,47 @@ const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// Threads on which a [`Directory`] may block. More questions wait for them.
 const BLOCKING: usize = 16;
 
-/// Knows the addresses of containers.
-pub trait Directory: Send + Sync + 'static {
-    /// Whether a client gets any answer. Must not block.
-    fn serves(&self, _client: IpAddr) -> bool {
-        true
-    }
+/// The kind of a client, which decides what it may look up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Client {
+    /// A container of Tartan's. It may omit the zone from the names of other containers.
+    Member,
+    /// A container that is only in internal networks of Tartan's. It resolves containers as a member does, but nothing else.
+    InternalMember,
+    /// The host, or a container of another network.
+    Guest,
+    /// A client that gets no reply.
+    Ignored,
+}
 
-    /// The addresses at which a client reaches the container that is called so, without `.tartan`; None if there is no such
-    /// container. May block for a second.
+/// The result of a reverse lookup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Owner {
+    /// The address is not in a range of containers, so the host's resolvers are responsible.
+    Outside,
+    /// The address is in a range of containers, but none has it.
+    Nobody,
+    /// The container of this name, without the zone, has the address.
+    Container(String),
+}
+
+/// Knows the names and addresses of containers.
+pub trait Directory: Send + Sync + 'static {
+    /// Classifies a client. Must not block.
+    fn client(&self, address: IpAddr) -> Client;
+
+    /// Returns the addresses at which a client reaches the containers of a name, which is given without the zone. The list is empty
+    /// if there are none. May block for a second.
     ///
     /// # Errors
-    /// When it is not known now; the client may ask again.
-    fn addresses(&self, name: &str, client: Option<IpAddr>) -> Result<Option<Vec<IpAddr>>, NotNow>;
+    /// Fails if the answer is not known now.
+    fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow>;
+
+    /// Returns the container that has an address. May block for a second.
+    ///
+    /// # Errors
+    /// Fails if the answer is not known now.
+    fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, NotNow>;
 }
 
 /// It is not known now whether a name exists (SERVFAIL).
@@ -61,13 +88,11 @@ pub struct NotNow;
 /// Why there is no server.
 #[derive(Debug, Error)]
 pub enum NamesError {
-    /// The address or the port cannot be had.
-    #[error(
-        "cannot answer at {address}; if another DNS server of this node has the port, name the addresses that it listens at"
-    )]
+    /// A socket cannot be bound to the address.
+    #[error("cannot listen on {address}")]
     Bind {
-        /// Where.
-        address: SocketAddr,
+        /// The address.
+        address: IpAddr,
         /// Why not.
         #[source]
         source: io::Error,
@@ -82,11 +107,23 @@ pub enum NamesError {
 pub struct NameServer {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
+    ports: Vec<Ports>,
+}
+
+/// The ports that the kernel has chosen for the server's sockets on one address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ports {
+    /// The address.
+    pub address: IpAddr,
+    /// The port of the UDP socket.
+    pub udp: u16,
+    /// The port of the TCP socket.
+    pub tcp: u16,
 }
 
 /// Where things are, and how much is done at once.
 struct Settings {
-    /// The port of DNS: this server's and the resolvers'.
+    /// The port of the host's resolvers.
     port: u16,
     /// The file that names the host's resolvers.
     resolv_conf: PathBuf,
@@ -117,12 +154,17 @@ pub fn host_resolvers() -> Vec<IpAddr> {
 }
 
 impl NameServer {
-    /// Answers at port 53 of these addresses, by UDP and TCP.
+    /// Listens on free UDP and TCP ports of these addresses. The caller directs port 53 to [`NameServer::ports`].
     ///
     /// # Errors
-    /// When an address is not on this host, or another program has its port.
+    /// Fails if an address is not on this host.
     pub fn start(listen: &[IpAddr], directory: Arc<dyn Directory>) -> Result<NameServer, NamesError> {
         NameServer::start_with(Settings::default(), listen, directory)
+    }
+
+    /// Returns the ports on which the server listens.
+    pub fn ports(&self) -> &[Ports] {
+        &self.ports
     }
 
     fn start_with(
@@ -139,19 +181,18 @@ impl NameServer {
             .map_err(NamesError::Start)?;
         let context = runtime.enter();
         let bind = |address: &IpAddr| {
-            let address = SocketAddr::new(*address, settings.port);
-            Sockets::bind(address).map_err(|source| NamesError::Bind { address, source })
+            Sockets::bind(*address).map_err(|source| NamesError::Bind { address: *address, source })
         };
         let sockets = listen.iter().map(bind).collect::<Result<Vec<_>, _>>()?;
         drop(context);
+        let ports = sockets.iter().map(Sockets::ports).collect();
         let (stop, stopped) = oneshot::channel();
         let own = listen.to_vec();
         let run = move || {
             runtime.block_on(async {
-                let resolvers =
-                    Resolvers::new(&settings, own, Arc::new(ContainerZone::new(directory.clone())));
-                let (sender, zones) = watch::channel(resolvers.zones());
-                let answers = Arc::new(Answers::new(zones, directory));
+                let resolvers = Resolvers::new(&settings, own);
+                let (sender, upstreams) = watch::channel(resolvers.upstreams());
+                let answers = Arc::new(Answers::new(upstreams, directory));
                 for sockets in sockets {
                     sockets.serve(&settings, &answers);
                 }
@@ -164,7 +205,7 @@ impl NameServer {
         // hickory logs odd questions, by which a container could fill the disk.
         let run = move || with_default(&Dispatch::none(), run);
         let thread = thread::Builder::new().name("names".into()).spawn(run).map_err(NamesError::Start)?;
-        Ok(NameServer { stop: Some(stop), thread: Some(thread) })
+        Ok(NameServer { stop: Some(stop), thread: Some(thread), ports })
     }
 }
 

@@ -1,29 +1,18 @@
 //! The host's resolvers, as `resolv.conf` names them.
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use hickory_server::proto::rr::{LowerName, Name, RecordType, TSigResponseContext};
-use hickory_server::resolver::config::NameServerConfig;
-use hickory_server::resolver::system_conf::parse_resolv_conf;
-use hickory_server::server::{Request, RequestInfo};
-use hickory_server::store::forwarder::{ForwardConfig, ForwardZoneHandler};
-use hickory_server::zone_handler::{
-    AuthLookup, AxfrPolicy, Catalog, LookupControlFlow, LookupOptions, ZoneHandler, ZoneType,
-};
+use nix::net::if_::if_nametoindex;
 use tokio::sync::watch;
 
 use crate::Settings;
-use crate::upstream_sockets::UpstreamSockets;
 
-/// Answers of each resolver that are kept.
-const MAX_CACHED: u64 = 1024;
 /// How long clients wait for an answer (resolv.conf(5), `timeout`).
-const PATIENCE: Duration = Duration::from_secs(5);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time that one resolver may take: glibc reads `timeout:0` as this, too (resolv/res_send.c).
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,8 +23,7 @@ pub(crate) fn named_in(files: &[&Path]) -> Vec<IpAddr> {
     named.filter(|address| !address.is_loopback()).collect()
 }
 
-/// Returns the address of each resolver, and the link that follows a link-local one after a `%`. hickory's parser drops the link, and
-/// refuses names such as `eth0.5`.
+/// Returns the address of each resolver, and the link that follows a link-local one after a `%`.
 fn servers(text: &[u8]) -> Vec<(IpAddr, Option<String>)> {
     let server = |line: &str| -> Option<(IpAddr, Option<String>)> {
         let mut words = line.split([';', '#']).next()?.split_whitespace();
@@ -49,74 +37,86 @@ fn servers(text: &[u8]) -> Vec<(IpAddr, Option<String>)> {
     String::from_utf8_lossy(text).lines().filter_map(server).collect()
 }
 
-/// Makes the zones that questions are answered by.
+/// Returns the time of `options timeout:N`, if the file has that option.
+fn configured_timeout(text: &[u8]) -> Option<Duration> {
+    let text = String::from_utf8_lossy(text);
+    let options =
+        text.lines().filter_map(|line| line.strip_prefix("options")).flat_map(str::split_whitespace);
+    options
+        .filter_map(|option| option.strip_prefix("timeout:")?.parse().ok())
+        .next_back()
+        .map(Duration::from_secs)
+}
+
+/// One resolver of the host.
+pub(crate) struct Upstream {
+    address: SocketAddr,
+    /// The link of a link-local address: a name, or a number as systemd-resolved writes it.
+    link: Option<String>,
+    /// How long the resolver may take.
+    pub(crate) timeout: Duration,
+}
+
+impl Upstream {
+    /// Returns the socket address. The link's index is read each time, because a recreated link has another one.
+    pub(crate) fn address(&self) -> SocketAddr {
+        let mut address = self.address;
+        if let (SocketAddr::V6(address), Some(link)) = (&mut address, &self.link) {
+            let index = if_nametoindex(link.as_str()).ok().or_else(|| link.parse().ok());
+            // Without an index the kernel refuses to connect to a link-local address, and the next resolver is asked.
+            address.set_scope_id(index.unwrap_or_default());
+        }
+        address
+    }
+}
+
+/// Follows the host's `resolv.conf`.
 pub(crate) struct Resolvers {
     resolv_conf: PathBuf,
     look: Duration,
     port: u16,
     /// The addresses of this server.
     own: Vec<IpAddr>,
-    containers: Arc<dyn ZoneHandler>,
-    /// What the file said last.
+    /// The file's content when it was last read.
     text: Vec<u8>,
 }
 
 impl Resolvers {
-    pub(crate) fn new(settings: &Settings, own: Vec<IpAddr>, containers: Arc<dyn ZoneHandler>) -> Resolvers {
+    pub(crate) fn new(settings: &Settings, own: Vec<IpAddr>) -> Resolvers {
         let Settings { resolv_conf, look, port, .. } = settings;
         let text = fs::read(resolv_conf).unwrap_or_default();
-        Resolvers { resolv_conf: resolv_conf.clone(), look: *look, port: *port, own, containers, text }
+        Resolvers { resolv_conf: resolv_conf.clone(), look: *look, port: *port, own, text }
     }
 
-    /// The zone of containers, and all others if the host has resolvers for them.
-    pub(crate) fn zones(&self) -> Arc<Catalog> {
-        let mut catalog = Catalog::new();
-        catalog.upsert(self.containers.origin().clone(), vec![self.containers.clone()]);
-        let upstreams = self.upstreams();
-        if !upstreams.is_empty() {
-            catalog.upsert(LowerName::from(Name::root()), upstreams);
-        }
-        Arc::new(catalog)
-    }
-
-    /// Makes the zones again whenever the file has changed.
-    pub(crate) async fn follow(mut self, zones: watch::Sender<Arc<Catalog>>) {
+    /// Sends the resolvers again whenever the file has changed.
+    pub(crate) async fn follow(mut self, upstreams: watch::Sender<Arc<[Upstream]>>) {
         loop {
             tokio::time::sleep(self.look).await;
             let text = fs::read(&self.resolv_conf).unwrap_or_default();
-            // An empty one is about to be written.
+            // An empty file is about to be written.
             if !text.is_empty() && text != self.text {
                 self.text = text;
-                zones.send_replace(self.zones());
+                upstreams.send_replace(self.upstreams());
             }
         }
     }
 
-    /// The host's resolvers in their order, as the host itself asks them: the first may know names that the others deny. Each is a
-    /// zone of its own, because hickory's pool gives all of them together the time that one may take, and so never asks the second
-    /// while the first is silent.
-    fn upstreams(&self) -> Vec<Arc<dyn ZoneHandler>> {
-        // A question that came back to this server would go round for ever.
-        let is_other = |(address, _): &(IpAddr, Option<String>)| !self.own.contains(address);
-        let others: Vec<_> = servers(&self.text).into_iter().filter(is_other).collect();
-        // hickory refuses a file in which it finds no resolver.
-        let mut options = parse_resolv_conf(&self.text).map(|(_, options)| options).unwrap_or_default();
-        let count = others.len();
-        // Within that time, hickory repeats a question that may have been lost.
-        options.attempts = 0;
-        options.edns0 = true;
-        options.cache_size = MAX_CACHED;
-        let upstream = |(place, (address, link))| -> Option<Arc<dyn ZoneHandler>> {
-            let mut options = options.clone();
-            options.timeout = options.timeout.min(share(place, count)).max(MIN_TIMEOUT);
-            let mut server = NameServerConfig::udp_and_tcp(address);
-            server.connections.iter_mut().for_each(|connection| connection.port = self.port);
-            let config = ForwardConfig { name_servers: vec![server], options: Some(options) };
-            let sockets = UpstreamSockets::new(link);
-            let zone = ForwardZoneHandler::builder_with_config(config, sockets).build().ok()?;
-            Some(Arc::new(Upstream(zone)))
+    /// Returns the resolvers in the order in which the host itself asks them: the first may know names that the others deny.
+    pub(crate) fn upstreams(&self) -> Arc<[Upstream]> {
+        let mut named = servers(&self.text);
+        if named.is_empty() {
+            // The default of resolv.conf(5).
+            named.push((Ipv4Addr::LOCALHOST.into(), None));
+        }
+        // A query that came back to this server would loop forever.
+        named.retain(|(address, _)| !self.own.contains(address));
+        let (count, configured) = (named.len(), configured_timeout(&self.text).unwrap_or(CLIENT_TIMEOUT));
+        let upstream = |(place, (address, link))| Upstream {
+            address: SocketAddr::new(address, self.port),
+            link,
+            timeout: configured.min(share(place, count)).max(MIN_TIMEOUT),
         };
-        others.into_iter().enumerate().filter_map(upstream).collect()
+        named.into_iter().enumerate().map(upstream).collect()
     }
 }
 
@@ -125,62 +125,8 @@ impl Resolvers {
 fn share(place: usize, count: usize) -> Duration {
     let others = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
     match (place, others) {
-        (_, 0) => PATIENCE,
-        (0, _) => PATIENCE / 2,
-        _ => PATIENCE / 2 / others,
-    }
-}
-
-/// One resolver of the host. While it fails, the next one is asked.
-struct Upstream(ForwardZoneHandler<UpstreamSockets>);
-
-/// Passes an answer on, also that there is no such name or record, and leaves the question to the next resolver otherwise.
-fn answer_or_skip(found: LookupControlFlow<AuthLookup>) -> LookupControlFlow<AuthLookup> {
-    match found.map_result() {
-        Some(Ok(records)) => LookupControlFlow::Break(Ok(records)),
-        Some(Err(error)) if error.is_no_records_found() => LookupControlFlow::Break(Err(error)),
-        _ => LookupControlFlow::Skip,
-    }
-}
-
-#[async_trait]
-impl ZoneHandler for Upstream {
-    fn zone_type(&self) -> ZoneType {
-        self.0.zone_type()
-    }
-
-    fn axfr_policy(&self) -> AxfrPolicy {
-        self.0.axfr_policy()
-    }
-
-    fn origin(&self) -> &LowerName {
-        self.0.origin()
-    }
-
-    async fn lookup(
-        &self,
-        name: &LowerName,
-        kind: RecordType,
-        request: Option<&RequestInfo<'_>>,
-        options: LookupOptions,
-    ) -> LookupControlFlow<AuthLookup> {
-        answer_or_skip(self.0.lookup(name, kind, request, options).await)
-    }
-
-    async fn search(
-        &self,
-        request: &Request,
-        options: LookupOptions,
-    ) -> (LookupControlFlow<AuthLookup>, Option<TSigResponseContext>) {
-        let (found, context) = self.0.search(request, options).await;
-        (answer_or_skip(found), context)
-    }
-
-    async fn nsec_records(&self, name: &LowerName, options: LookupOptions) -> LookupControlFlow<AuthLookup> {
-        self.0.nsec_records(name, options).await
-    }
-
-    fn metrics_label(&self) -> &'static str {
-        self.0.metrics_label()
+        (_, 0) => CLIENT_TIMEOUT,
+        (0, _) => CLIENT_TIMEOUT / 2,
+        _ => CLIENT_TIMEOUT / 2 / others,
     }
 }

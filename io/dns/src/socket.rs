@@ -1,19 +1,17 @@
 //! Sockets that limit what is served at once, as every container can send questions.
 
 use std::io;
-use std::net::{self, SocketAddr};
+use std::net::{self, IpAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_server::net::xfer::Protocol;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
-use crate::Settings;
 use crate::answer::Answers;
+use crate::relay::{Transport, read_message, write_message};
 use crate::slots::{Limit, Slots};
-use crate::zone::is_about_container;
+use crate::{Ports, Settings};
 
 /// The longest question by UDP. Real ones have a few hundred bytes at most.
 const MAX_DATAGRAM: usize = 4096;
@@ -26,19 +24,29 @@ const REST: Duration = Duration::from_millis(100);
 pub(crate) struct Sockets {
     datagrams: UdpSocket,
     connections: TcpListener,
+    ports: Ports,
 }
 
 impl Sockets {
     /// Binds them. This needs the context of a runtime.
-    pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
-        let datagrams = net::UdpSocket::bind(address)?;
-        let connections = net::TcpListener::bind(address)?;
+    pub(crate) fn bind(address: IpAddr) -> io::Result<Sockets> {
+        let datagrams = net::UdpSocket::bind((address, 0))?;
+        let connections = net::TcpListener::bind((address, 0))?;
         datagrams.set_nonblocking(true)?;
         connections.set_nonblocking(true)?;
         Ok(Sockets {
+            ports: Ports {
+                address,
+                udp: datagrams.local_addr()?.port(),
+                tcp: connections.local_addr()?.port(),
+            },
             datagrams: UdpSocket::from_std(datagrams)?,
             connections: TcpListener::from_std(connections)?,
         })
+    }
+
+    pub(crate) fn ports(&self) -> Ports {
+        self.ports
     }
 
     /// Answers what comes, as long as the runtime lives.
@@ -57,16 +65,22 @@ async fn take_datagrams(socket: UdpSocket, limit: Limit, answers: Arc<Answers>) 
             sleep(REST).await;
             continue;
         };
-        let question: Vec<u8> = buffer.iter().take(length).copied().collect();
-        let slots = if is_about_container(&question) { &local } else { &forwarded };
-        let Some(slot) = slots.take(client.ip()) else { continue };
-        let (socket, answers) = (socket.clone(), answers.clone());
+        let query = buffer.iter().take(length).copied().collect();
+        let Some(request) = answers.accept(query, client.ip(), Transport::Udp) else { continue };
+        let Some(slot) = local.take(client.ip()) else { continue };
+        let (socket, answers, forwarded) = (socket.clone(), answers.clone(), forwarded.clone());
         tokio::spawn(async move {
-            if let Some(answer) = answers.to(question, client, Protocol::Udp).await {
-                // A client that is gone needs none.
-                let _ = socket.send_to(&answer, client).await;
-            }
+            let own = answers.own_reply(&request).await;
             drop(slot);
+            let reply = match own {
+                Some(reply) => reply,
+                None => {
+                    let Some(_slot) = forwarded.take(client.ip()) else { return };
+                    answers.relay(&request).await
+                }
+            };
+            // A client that is gone needs no reply.
+            let _ = socket.send_to(&reply, client).await;
         });
     }
 }
@@ -82,19 +96,20 @@ async fn take_connections(listener: TcpListener, limit: Limit, answers: Arc<Answ
         let answers = answers.clone();
         tokio::spawn(async move {
             // However it ends, the client asks again if it wants more.
-            let _ = timeout(CONNECTION_TIME, converse(stream, client, &answers)).await;
+            let _ = timeout(CONNECTION_TIME, converse(stream, client.ip(), &answers)).await;
             drop(slot);
         });
     }
 }
 
-/// Answers one question after the other. Each message has its length before it (RFC 1035, section 4.2.2).
-async fn converse(mut stream: TcpStream, client: SocketAddr, answers: &Answers) -> io::Result<()> {
-    loop {
-        let mut question = vec![0; stream.read_u16().await?.into()];
-        stream.read_exact(&mut question).await?;
-        let Some(answer) = answers.to(question, client, Protocol::Tcp).await else { return Ok(()) };
-        let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        stream.write_all(&[length.to_be_bytes().as_slice(), &answer].concat()).await?;
+/// Answers one query after the other.
+async fn converse(mut stream: TcpStream, client: IpAddr, answers: &Answers) -> io::Result<()> {
+    while let Some(request) = answers.accept(read_message(&mut stream).await?, client, Transport::Tcp) {
+        let reply = match answers.own_reply(&request).await {
+            Some(reply) => reply,
+            None => answers.relay(&request).await,
+        };
+        write_message(&mut stream, &reply).await?;
     }
+    Ok(())
 }

@@ -1,14 +1,15 @@
 //! The server on loopback, with a resolver of the test's own behind it.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Condvar, Mutex};
 use std::time::Instant;
 
-use hickory_server::proto::op::{Message, Query, ResponseCode};
-use hickory_server::proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::op::{Edns, Message, Query, ResponseCode};
+use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 use nix::net::if_::if_nametoindex;
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
@@ -19,6 +20,9 @@ use super::*;
 const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 1));
 /// The addresses of the test's resolvers.
 const RESOLVERS: [&str; 2] = ["127.0.53.2", "127.0.53.3"];
+/// The addresses of clients that are containers of Tartan's. Any other client is a guest.
+const MEMBER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 10));
+const INTERNAL: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 /// How long anything may take.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -37,26 +41,45 @@ impl Containers {
 }
 
 impl Directory for Containers {
-    fn addresses(&self, name: &str, client: Option<IpAddr>) -> Result<Option<Vec<IpAddr>>, NotNow> {
+    fn client(&self, address: IpAddr) -> Client {
+        match address {
+            MEMBER => Client::Member,
+            INTERNAL => Client::InternalMember,
+            _ => Client::Guest,
+        }
+    }
+
+    fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow> {
         Ok(match name {
-            "web" => Some(vec!["10.244.1.2".parse().unwrap(), "fd00::2".parse().unwrap()]),
-            "crowd" => Some((0..200).map(|last| Ipv4Addr::new(10, 244, 2, last).into()).collect()),
-            "slow" => {
+            "web" | "www.example.org" => vec!["10.244.1.2".parse().unwrap(), "fd00::2".parse().unwrap()],
+            "crowd" => (0..200).map(|last| Ipv4Addr::new(10, 244, 2, last).into()).collect(),
+            "slow" | "slow.example.org" => {
                 drop(self.opened.wait_while(self.is_open.lock().unwrap(), |is_open| !*is_open).unwrap());
-                Some(vec!["10.244.1.3".parse().unwrap()])
+                vec!["10.244.1.3".parse().unwrap()]
             }
-            "client" => client.map(|client| vec![client]),
+            "client" => vec![client],
             "later" => return Err(NotNow),
-            _ => None,
+            _ => Vec::new(),
+        })
+    }
+
+    fn owner(&self, address: IpAddr, _client: IpAddr) -> Result<Owner, NotNow> {
+        Ok(match address.to_string().as_str() {
+            "10.244.1.2" | "fd00::2" => Owner::Container("web".into()),
+            "10.244.1.9" => Owner::Nobody,
+            _ => Owner::Outside,
         })
     }
 }
 
-/// A server at a free port.
+/// A server, and a free port for its resolvers.
 struct Fixture {
     port: u16,
+    own: Ports,
     containers: Arc<Containers>,
     folder: TempDir,
+    /// Keeps other tests from choosing the same port.
+    _reservation: UdpSocket,
     _server: NameServer,
 }
 
@@ -65,29 +88,39 @@ impl Fixture {
         let folder = tempfile::tempdir().unwrap();
         write_resolver(folder.path(), resolver);
         let containers = Arc::new(Containers::default());
-        // Another process may take the port between the two calls.
-        loop {
-            let port = UdpSocket::bind((OWN, 0)).unwrap().local_addr().unwrap().port();
-            let settings = Settings {
-                port,
-                resolv_conf: folder.path().join("resolv.conf"),
-                look: Duration::from_millis(10),
-                questions: Limit { total: 8, per_client: 2 },
-                connections: Limit { total: 8, per_client: 2 },
-            };
-            match NameServer::start_with(settings, &[OWN], containers.clone()) {
-                Ok(server) => return Fixture { port, containers, folder, _server: server },
-                Err(NamesError::Bind { .. }) => {}
-                Err(error) => panic!("{error}"),
-            }
+        let reservation = UdpSocket::bind((OWN, 0)).unwrap();
+        let port = reservation.local_addr().unwrap().port();
+        let settings = Settings {
+            port,
+            resolv_conf: folder.path().join("resolv.conf"),
+            look: Duration::from_millis(10),
+            questions: Limit { total: 8, per_client: 2 },
+            connections: Limit { total: 8, per_client: 2 },
+        };
+        let server = NameServer::start_with(settings, &[OWN], containers.clone()).unwrap();
+        Fixture {
+            port,
+            own: server.ports()[0],
+            containers,
+            folder,
+            _reservation: reservation,
+            _server: server,
         }
     }
 
-    fn send(&self, name: &str, kind: RecordType) -> UdpSocket {
-        let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    fn send_from(&self, client: IpAddr, query: &[u8]) -> UdpSocket {
+        let client = UdpSocket::bind((client, 0)).unwrap();
         client.set_read_timeout(Some(PATIENCE)).unwrap();
-        client.send_to(&question(name, kind), (OWN, self.port)).unwrap();
+        client.send_to(query, (OWN, self.own.udp)).unwrap();
         client
+    }
+
+    fn send(&self, name: &str, kind: RecordType) -> UdpSocket {
+        self.send_from(Ipv4Addr::LOCALHOST.into(), &question(name, kind))
+    }
+
+    fn ask_as(&self, client: IpAddr, name: &str) -> Message {
+        receive(&self.send_from(client, &question(name, RecordType::A)))
     }
 
     fn ask(&self, name: &str, kind: RecordType) -> Message {
@@ -95,7 +128,7 @@ impl Fixture {
     }
 
     fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect((OWN, self.port)).unwrap();
+        let stream = TcpStream::connect((OWN, self.own.tcp)).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream
     }
@@ -134,18 +167,111 @@ fn addresses(message: &Message) -> Vec<String> {
     message.answers.iter().map(|record| record.data.to_string()).collect()
 }
 
-/// A resolver that has one address for every name, as long as the test runs.
-fn resolve(at: &str, port: u16, answer: Ipv4Addr) {
+/// Starts a resolver that turns each query into a reply and edits that. It runs as long as the test.
+fn resolve_by(at: &str, port: u16, edit: impl Fn(&mut Message) + Send + 'static) {
     let socket = UdpSocket::bind((at, port)).unwrap();
     thread::spawn(move || {
         let mut buffer = [0; 4096];
         while let Ok((length, client)) = socket.recv_from(&mut buffer) {
             let mut message = Message::from_vec(&buffer[..length]).unwrap().into_response();
-            let name = message.queries[0].name().clone();
-            message.add_answer(Record::from_rdata(name, 60, RData::from(answer)));
+            edit(&mut message);
             socket.send_to(&message.to_vec().unwrap(), client).unwrap();
         }
     });
+}
+
+fn add_answer(message: &mut Message, data: RData) {
+    let name = message.queries[0].name().clone();
+    message.add_answer(Record::from_rdata(name, 60, data));
+}
+
+/// Starts a resolver that has one address for every name.
+fn resolve(at: &str, port: u16, answer: Ipv4Addr) {
+    resolve_by(at, port, move |message| add_answer(message, answer.into()));
+}
+
+#[test]
+fn only_members_resolve_bare_names_and_internal_ones_nothing_else() {
+    let server = Fixture::start(RESOLVERS[0]);
+    resolve(RESOLVERS[0], server.port, Ipv4Addr::new(192, 0, 2, 1));
+    let guest = IpAddr::from(Ipv4Addr::LOCALHOST);
+    for (client, name, expected) in [
+        (MEMBER, "web.", &["10.244.1.2"][..]),
+        (MEMBER, "www.example.org.", &["10.244.1.2"]),
+        (MEMBER, "printer.", &["192.0.2.1"]),
+        // The directory does not answer in time.
+        (MEMBER, "slow.example.org.", &["192.0.2.1"]),
+        (INTERNAL, "web.", &["10.244.1.2"]),
+        (INTERNAL, "example.com.", &[]),
+        (guest, "web.", &["192.0.2.1"]),
+        (guest, "web.all.tartan.", &["10.244.1.2"]),
+    ] {
+        assert_eq!(addresses(&server.ask_as(client, name)), expected, "{client} {name}");
+    }
+    assert_eq!(server.ask_as(MEMBER, "db.dns.podman.").metadata.response_code, ResponseCode::Refused);
+}
+
+#[test]
+fn reverse_lookups_of_the_pools_stay_on_the_host() {
+    let server = Fixture::start(RESOLVERS[0]);
+    resolve_by(RESOLVERS[0], server.port, |message| message.metadata.response_code = ResponseCode::NXDomain);
+    let ask = |address: &str| {
+        server.ask(&Name::from(address.parse::<IpAddr>().unwrap()).to_ascii(), RecordType::PTR)
+    };
+    for address in ["10.244.1.2", "fd00::2"] {
+        assert_eq!(addresses(&ask(address)), ["web.tartan."]);
+    }
+    let [unused, outside] = ["10.244.1.9", "192.0.2.1"].map(|address| ask(address).metadata);
+    assert_eq!((unused.response_code, unused.authoritative), (ResponseCode::NXDomain, true));
+    assert_eq!((outside.response_code, outside.authoritative), (ResponseCode::NXDomain, false));
+}
+
+#[test]
+fn a_resolver_without_edns_is_asked_again_without_it() {
+    let server = Fixture::start(RESOLVERS[0]);
+    resolve_by(RESOLVERS[0], server.port, |message| match message.edns.take() {
+        Some(_) => {
+            message.metadata.response_code = ResponseCode::FormErr;
+            message.queries.clear();
+        }
+        None => add_answer(message, Ipv4Addr::new(192, 0, 2, 1).into()),
+    });
+    let mut query = Message::from_vec(&question("example.com.", RecordType::A)).unwrap();
+    query.set_edns(Edns::new());
+    let reply = receive(&server.send_from(MEMBER, &query.to_vec().unwrap()));
+    assert_eq!((reply.metadata.id, addresses(&reply)), (query.metadata.id, vec!["192.0.2.1".to_owned()]));
+}
+
+#[test]
+fn a_file_without_resolvers_means_the_one_on_loopback() {
+    let server = Fixture::start("");
+    resolve("127.0.0.1", server.port, Ipv4Addr::new(192, 0, 2, 1));
+    assert_eq!(addresses(&server.ask("example.com.", RecordType::A)), ["192.0.2.1"]);
+}
+
+#[test]
+fn replies_are_relayed_unchanged() {
+    let server = Fixture::start(RESOLVERS[0]);
+    resolve_by(RESOLVERS[0], server.port, |message| {
+        message.metadata.truncation = message.queries[0].query_type() == RecordType::TXT;
+        message.metadata.response_code = ResponseCode::NXDomain;
+        message.metadata.authentic_data = true;
+        add_answer(message, RData::CNAME(CNAME(Name::from_ascii("gone.example.com.").unwrap())));
+    });
+    // The resolver has no TCP socket, so the query after the truncated reply must also use UDP.
+    assert!(server.ask("example.com.", RecordType::TXT).metadata.truncation);
+    let reply = server.ask("example.com.", RecordType::A);
+    assert_eq!((reply.metadata.response_code, reply.metadata.authentic_data), (ResponseCode::NXDomain, true));
+    assert_eq!(addresses(&reply), ["gone.example.com."]);
+}
+
+#[test]
+fn the_next_resolver_answers_if_the_first_fails() {
+    let [failing, other] = RESOLVERS;
+    let server = Fixture::start(&format!("{failing}\nnameserver {other}"));
+    resolve_by(failing, server.port, |message| message.metadata.response_code = ResponseCode::ServFail);
+    resolve(other, server.port, Ipv4Addr::new(192, 0, 2, 2));
+    assert_eq!(addresses(&server.ask("example.com.", RecordType::A)), ["192.0.2.2"]);
 }
 
 #[test]
@@ -163,6 +289,7 @@ fn containers_have_their_names_in_both_families() {
     ] {
         let answer = server.ask(name, kind);
         assert_eq!((answer.metadata.response_code, answer.answers.len()), (code, 0), "{name}");
+        assert_eq!(answer.metadata.authoritative, code != ResponseCode::ServFail, "{name}");
         assert!(answer.authorities.is_empty(), "{name}: resolvers would cache this answer");
     }
 }
@@ -273,7 +400,7 @@ fn what_is_no_question_gets_no_answer() {
     let server = Fixture::start(RESOLVERS[0]);
     let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     client.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    let to = SocketAddr::new(OWN, server.port);
+    let to = SocketAddr::new(OWN, server.own.udp);
     let answer = Message::from_vec(&question("web.tartan.", RecordType::A)).unwrap().into_response();
     for message in [answer.to_vec().unwrap(), vec![0; 3], vec![0xff; 600]] {
         client.send_to(&message, to).unwrap();

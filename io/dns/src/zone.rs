@@ -1,120 +1,123 @@
-//! The zone `tartan.`: containers by their names.
+//! The names that the server answers for itself: those of containers, and the reverse names of their addresses.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use async_trait::async_trait;
-use hickory_server::proto::op::{Header, ResponseCode};
-use hickory_server::proto::rr::{LowerName, Name, RData, Record, RecordType, TSigResponseContext};
-use hickory_server::proto::serialize::binary::{BinDecodable, BinDecoder};
-use hickory_server::server::{Request, RequestInfo};
-use hickory_server::zone_handler::{
-    AuthLookup, AxfrPolicy, LookupControlFlow, LookupError, LookupOptions, LookupRecords, ZoneHandler,
-    ZoneType,
-};
-use tokio::task::spawn_blocking;
+use hickory_proto::op::Query;
+use hickory_proto::rr::rdata::PTR;
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::{Directory, NotNow};
+use crate::{Directory, NotNow, Owner};
 
-/// The zone, with the dots of a full name.
-const ZONE: &str = "tartan.";
-/// How long clients may keep an address, in seconds: a container that is started again may have another one.
+/// The zone of containers, as the end of a fully qualified name.
+const ZONE: &str = ".tartan.";
+/// The subzone in which a name always means the containers of all hosts. Docker answers for `NAME.NETWORK` itself, with only its
+/// own host's containers, and its network has the name of the zone.
+const ALL_HOSTS: &str = ".all";
+/// The zone of podman's own networks.
+const PODMAN: &str = ".dns.podman.";
+/// How long clients may cache a record, in seconds. A restarted container may have another address.
 const TTL: u32 = 5;
 
-/// Whether a message asks for a name in the zone.
-pub(crate) fn is_about_container(message: &[u8]) -> bool {
-    let mut decoder = BinDecoder::new(message);
-    let name = Header::read(&mut decoder).and_then(|_| Name::read(&mut decoder)).unwrap_or_default();
-    let last = name.iter().next_back().unwrap_or_default();
-    last.eq_ignore_ascii_case(ZONE.trim_end_matches('.').as_bytes())
+/// A query that the directory may be able to answer.
+pub(crate) struct Lookup {
+    query: Query,
+    subject: Subject,
 }
 
-/// The zone's handler.
-pub(crate) struct ContainerZone {
-    origin: LowerName,
-    directory: Arc<dyn Directory>,
+enum Subject {
+    /// The zone itself.
+    Apex,
+    /// A name in the zone, without the zone.
+    InZone(String),
+    /// Another name. It may be that of a container, or belong to the host's resolvers.
+    Bare(String),
+    /// The reverse name of an address.
+    Address(IpAddr),
+    /// A name in podman's zone.
+    Podman,
 }
 
-impl ContainerZone {
-    pub(crate) fn new(directory: Arc<dyn Directory>) -> ContainerZone {
-        let origin = Name::from_ascii(ZONE).unwrap_or_default().into();
-        ContainerZone { origin, directory }
-    }
+/// The result of a lookup.
+pub(crate) enum Found {
+    /// The name exists, and has these records of the queried type.
+    Records(Vec<Record>),
+    NoName,
+    /// The directory cannot answer now.
+    Unknown,
+    /// The client is to ask its next server.
+    Declined,
+    /// The host's resolvers are responsible.
+    Elsewhere,
+}
 
-    /// Returns the records of a name. An answer without any has no SOA record either, so that no resolver caches it (RFC 2308,
-    /// section 5).
-    async fn find(
-        &self,
-        name: &LowerName,
-        kind: RecordType,
-        request: Option<&RequestInfo<'_>>,
-    ) -> Result<AuthLookup, LookupError> {
-        let client = request.map(|request| request.src.ip());
-        let Some(container) = name.to_ascii().strip_suffix(&format!(".{ZONE}")).map(str::to_owned) else {
-            // The zone itself.
-            return Ok(AuthLookup::default());
+impl Lookup {
+    /// Returns the lookup for a query, or `None` if only the host's resolvers can answer it.
+    pub(crate) fn of(query: &Query, accepts_bare_names: bool) -> Option<Lookup> {
+        let name = query.name().to_ascii().to_ascii_lowercase();
+        let is_for_address = matches!(query.query_type(), RecordType::A | RecordType::AAAA);
+        let reverse =
+            query.name().parse_arpa_name().ok().filter(|net| net.prefix_len() == net.max_prefix_len());
+        let subject = match (name.strip_suffix(ZONE), reverse) {
+            (Some(container), _) => Subject::InZone(container.to_owned()),
+            (None, Some(net)) => Subject::Address(net.addr()),
+            _ if ZONE.strip_prefix('.') == Some(&name) => Subject::Apex,
+            _ if name.ends_with(PODMAN) => Subject::Podman,
+            _ if accepts_bare_names && is_for_address => Subject::Bare(name.trim_end_matches('.').to_owned()),
+            _ => return None,
         };
-        let directory = self.directory.clone();
-        let known = spawn_blocking(move || directory.addresses(&container, client)).await;
-        let known = known.unwrap_or(Err(NotNow));
-        let addresses = known.map_err(|NotNow| ResponseCode::ServFail)?.ok_or(ResponseCode::NXDomain)?;
-        let record = |address: IpAddr| Record::from_rdata(Name::from(name), TTL, RData::from(address));
-        let is_asked = |record: &Record| kind == RecordType::ANY || record.record_type() == kind;
-        let mut records: Vec<Record> = addresses.into_iter().map(record).filter(is_asked).collect();
-        // Many clients only use the first address. Clients choose the ids of their questions by chance, and so the first one.
-        let id = request.map_or(0, |request| request.metadata.id);
-        let first = usize::from(id) % records.len().max(1);
-        records.rotate_left(first);
-        Ok(AuthLookup::answers(LookupRecords::Section(records), None))
-    }
-}
-
-#[async_trait]
-impl ZoneHandler for ContainerZone {
-    /// hickory turns SERVFAIL into NOERROR for the other types.
-    fn zone_type(&self) -> ZoneType {
-        ZoneType::External
+        Some(Lookup { query: query.clone(), subject })
     }
 
-    fn axfr_policy(&self) -> AxfrPolicy {
-        AxfrPolicy::Deny
+    /// Returns true if the name probably belongs to the host's resolvers.
+    pub(crate) fn is_guess(&self) -> bool {
+        matches!(&self.subject, Subject::Bare(name) if name.contains('.'))
     }
 
-    fn origin(&self) -> &LowerName {
-        &self.origin
+    /// Returns the result for the case that the directory cannot answer.
+    pub(crate) fn fallback(&self) -> Found {
+        match self.subject {
+            Subject::Bare(_) | Subject::Address(_) => Found::Elsewhere,
+            Subject::Apex | Subject::InZone(_) | Subject::Podman => Found::Unknown,
+        }
     }
 
-    async fn lookup(
-        &self,
-        name: &LowerName,
-        kind: RecordType,
-        request: Option<&RequestInfo<'_>>,
-        _options: LookupOptions,
-    ) -> LookupControlFlow<AuthLookup> {
-        LookupControlFlow::Break(self.find(name, kind, request).await)
-    }
-
-    async fn search(
-        &self,
-        request: &Request,
-        options: LookupOptions,
-    ) -> (LookupControlFlow<AuthLookup>, Option<TSigResponseContext>) {
-        let found = match request.request_info() {
-            Ok(info) => self.lookup(info.query.name(), info.query.query_type(), Some(&info), options).await,
-            Err(error) => LookupControlFlow::Break(Err(error)),
+    /// Looks the name up. May block.
+    pub(crate) fn find(&self, directory: &dyn Directory, client: IpAddr) -> Result<Found, NotNow> {
+        let or = |addresses: Vec<IpAddr>, otherwise: Found| match addresses.is_empty() {
+            true => otherwise,
+            false => self.records(addresses.into_iter().map(RData::from)),
         };
-        (found, None)
+        Ok(match &self.subject {
+            Subject::Apex => Found::Records(Vec::new()),
+            // A container in a network of podman's and one of Tartan's asks both servers, in either order. "No such name" from the
+            // first one would be final.
+            Subject::Podman => Found::Declined,
+            Subject::Bare(name) => or(directory.addresses(name, client)?, Found::Elsewhere),
+            Subject::InZone(name) => {
+                let mut addresses = directory.addresses(name, client)?;
+                if let Some(name) = name.strip_suffix(ALL_HOSTS).filter(|_| addresses.is_empty()) {
+                    addresses = directory.addresses(name, client)?;
+                }
+                // "No such name" would also deny all names below the subzone (RFC 8020).
+                let is_subzone = ALL_HOSTS.strip_prefix('.') == Some(name);
+                or(addresses, if is_subzone { Found::Records(Vec::new()) } else { Found::NoName })
+            }
+            Subject::Address(address) => match directory.owner(*address, client)? {
+                Owner::Outside => Found::Elsewhere,
+                Owner::Nobody => Found::NoName,
+                // A container's name can be too long for DNS.
+                Owner::Container(name) => match Name::from_ascii(name + ZONE) {
+                    Ok(name) => self.records([RData::PTR(PTR(name))]),
+                    Err(_) => Found::NoName,
+                },
+            },
+        })
     }
 
-    async fn nsec_records(
-        &self,
-        _name: &LowerName,
-        _options: LookupOptions,
-    ) -> LookupControlFlow<AuthLookup> {
-        LookupControlFlow::Break(Ok(AuthLookup::default()))
-    }
-
-    fn metrics_label(&self) -> &'static str {
-        "tartan"
+    fn records(&self, all: impl IntoIterator<Item = RData>) -> Found {
+        let is_asked =
+            |data: &RData| [RecordType::ANY, data.record_type()].contains(&self.query.query_type());
+        let record = |data| Record::from_rdata(self.query.name().clone(), TTL, data);
+        Found::Records(all.into_iter().filter(is_asked).map(record).collect())
     }
 }

@@ -12,6 +12,7 @@ mod listen;
 mod policy;
 mod ruleset;
 mod socket;
+mod temporary;
 pub(crate) mod uapi;
 
 pub use foreign::dropping_input_chains;
@@ -19,3 +20,4 @@ pub(crate) use listen::{Changes, Listener, OwnPortIds};
 pub(crate) use policy::{LOG_GROUP, Policy, log_prefix};
 pub(crate) use ruleset::Ruleset;
 pub use socket::{Batch, Nftables};
+pub use temporary::TemporaryTable;

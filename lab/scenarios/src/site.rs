@@ -1,6 +1,8 @@
 //! Two machines with Docker or podman, made of namespaces on Debian's files: the package is installed, and they share a wire and
 //! a store.
 
+mod resolver;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -36,9 +38,9 @@ const PREPARE: &str = "\
 echo 'nameserver 127.0.0.1' >/etc/resolv.conf
 mkdir -p /image/bin /image/dev /image/etc /image/proc /image/run /image/sys /image/tmp
 cp /bin/busybox /image/bin
-for each in cat httpd nslookup sh sleep timeout true wget; do ln -s busybox /image/bin/$each; done
+for each in cat httpd ip nc nslookup ping sh sleep timeout true wget; do ln -s busybox /image/bin/$each; done
 dpkg -i /site/PACKAGE
-printf 'store = \"sqlite:///site/tartan.db\"\\ninterface = \"eth0\"\\n' >/etc/tartan/tartand.toml
+echo 'interface = \"eth0\"' >/etc/tartan/tartand.toml
 ";
 /// podman without systemd, and within limits that it cannot raise.
 const PODMAN: &str = "\
@@ -88,6 +90,45 @@ impl Site {
     /// Sets up the machines as the documentation says. None if the cache lacks the release: the test counts as skipped.
     #[track_caller]
     pub fn set_up(release: Release, engine: Engine, attachment: &str) -> Option<Site> {
+        let site = Site::install(release, engine)?;
+        for host in &site.hosts {
+            host.run("echo 'store = \"sqlite:///site/tartan.db\"' >>/etc/tartan/tartand.toml");
+            host.start_agent();
+        }
+        site.hosts[0]
+            .wait_for(&format!("tartan apply -f - <<'END'\n{NETWORK}  attachment: {attachment}\nEND"));
+        for host in &site.hosts {
+            // A machine that does not know the network yet would make one.
+            host.wait_for("tartan get clusternetwork default");
+            host.run("tartan init");
+            host.start_with_image();
+        }
+        Some(site)
+    }
+
+    /// Sets up the machines as a mesh with the preset `weave` and both address families. Their resolver runs on `n2`, and knows the
+    /// name `outside.example`.
+    #[track_caller]
+    pub fn set_up_mesh(release: Release, engine: Engine) -> Option<Site> {
+        let site = Site::install(release, engine)?;
+        let [n1, n2] = &site.hosts;
+        for host in &site.hosts {
+            host.run("printf 'search corp.example\\nnameserver 192.0.2.2\\n' >/etc/resolv.conf");
+            host.start_agent();
+        }
+        n1.run("tartan init --preset weave --pool 10.32.0.0/12 --pool fd00:32::/56; cp -p /etc/tartan/secrets/encryption/password /site/password");
+        n2.run(&format!(
+            "install -D -m 600 /site/password /etc/tartan/secrets/encryption/password; {}",
+            n1.run("tartan join")
+        ));
+        site.hosts.iter().for_each(Host::start_with_image);
+        resolver::start(&n2.machine);
+        Some(site)
+    }
+
+    /// Starts the machines, connects them, and installs the package.
+    #[track_caller]
+    fn install(release: Release, engine: Engine) -> Option<Site> {
         let cache = Cache::of_user().expect("a home");
         if !cache.has(release) {
             println!("SKIPPED: nothing of Debian {release} in ~/.cache/tartan-vm: cargo xtask kernels");
@@ -105,16 +146,6 @@ impl Site {
             let (ipv4, ipv6) = (host.address(Family::Ipv4), host.address(Family::Ipv6));
             host.run(&format!("ip address add {ipv4}/24 dev eth0; ip address add {ipv6}/64 dev eth0 nodad"));
             host.run(&PREPARE.replace("PACKAGE", PACKAGE));
-            host.start_agent();
-        }
-        first.wait_for(&format!("tartan apply -f - <<'END'\n{NETWORK}  attachment: {attachment}\nEND"));
-        for host in &hosts {
-            // A machine that does not know the network yet would make one.
-            host.wait_for("tartan get clusternetwork default");
-            host.run("tartan init");
-            host.start_engine("");
-            host.wait_for(&format!("{engine} network inspect tartan"));
-            host.run(&format!("tar -C /image -c . | {engine} import - bb"));
         }
         Some(Site { hosts, _folder: folder, _lock: lock })
     }
@@ -161,8 +192,9 @@ impl Host {
         self.wait_within(PATIENCE, script);
     }
 
+    /// Waits until a script succeeds, which it must within this time.
     #[track_caller]
-    fn wait_within(&self, patience: Duration, script: &str) {
+    pub fn wait_within(&self, patience: Duration, script: &str) {
         let begin = Instant::now();
         loop {
             let run = self.attempt(script);
@@ -200,6 +232,14 @@ impl Host {
             Engine::Podman => self.run(PODMAN),
         };
         self.wait_within(DOCKER, &format!("{} version", self.engine));
+    }
+
+    /// Starts the engine, waits for the network `tartan`, and imports the image `bb`.
+    #[track_caller]
+    fn start_with_image(&self) {
+        self.start_engine("");
+        self.wait_for(&format!("{} network inspect tartan", self.engine));
+        self.run(&format!("tar -C /image -c . | {} import - bb", self.engine));
     }
 
     /// Ends Docker's daemon by a signal, and waits for that.

@@ -33,17 +33,22 @@ pub enum Release {
     /// Debian 13, with Linux 6.12.
     #[value(name = "13")]
     Trixie,
+    /// Debian unstable, for its Docker 28. It has no kernel, so only a [`crate::Machine`] runs it.
+    #[value(name = "sid")]
+    Sid,
 }
 
 impl Release {
-    /// All of them.
+    /// The releases that have a kernel.
     pub const ALL: [Release; 2] = [Release::Bookworm, Release::Trixie];
 
     /// The other container runtimes, and what differs between releases.
     const fn runtimes(self) -> &'static str {
         match self {
             Release::Bookworm => "podman,crun,libelf1",
-            Release::Trixie => "podman,netavark,crun,containerd,runc,docker-cli,docker-compose,libelf1t64",
+            Release::Trixie | Release::Sid => {
+                "podman,netavark,aardvark-dns,crun,containerd,runc,docker-cli,docker-compose,libelf1t64"
+            }
         }
     }
 
@@ -51,6 +56,7 @@ impl Release {
         match self {
             Release::Bookworm => "bookworm",
             Release::Trixie => "trixie",
+            Release::Sid => "sid",
         }
     }
 }
@@ -60,6 +66,7 @@ impl fmt::Display for Release {
         f.write_str(match self {
             Release::Bookworm => "12",
             Release::Trixie => "13",
+            Release::Sid => "sid",
         })
     }
 }
@@ -80,7 +87,10 @@ impl Cache {
     /// Whether machines of a release can be started without building anything.
     pub fn has(&self, release: Release) -> bool {
         let parts = [self.tools(), self.root(release), self.kernel(release), self.tree(release)];
-        parts.iter().all(|path| path.exists())
+        match release {
+            Release::Sid => self.tree(release).exists(),
+            _ => parts.iter().all(|path| path.exists()),
+        }
     }
 
     /// Builds what a release lacks. Needs root, the first time.
@@ -89,20 +99,25 @@ impl Cache {
     /// When a package cannot be had.
     pub fn fill(&self, release: Release) -> Result<()> {
         fs::create_dir_all(&self.0).with_context(|| format!("cannot create {}", self.0.display()))?;
+        build_once(&self.tree(release), &format!("Debian {release} with container runtimes"), |folder| {
+            self.bootstrap(release, "minbase", &format!("{RUNTIMES},{}", release.runtimes()), folder)
+        })?;
+        if release == Release::Sid {
+            return Ok(());
+        }
         build_once(&self.tools(), "qemu", |folder| self.bootstrap(NEWEST, "extract", TOOLS, folder))?;
         build_once(&self.root(release), &format!("the files of Debian {release}"), |image| {
             self.build_root(release, PROGRAMS, image)
         })?;
         build_once(&self.kernel(release), &format!("the kernel of Debian {release}"), |folder| {
             self.build_kernel(release, folder)
-        })?;
-        build_once(&self.tree(release), &format!("Debian {release} with container runtimes"), |folder| {
-            self.bootstrap(release, "minbase", &format!("{RUNTIMES},{}", release.runtimes()), folder)
         })
     }
 
+    /// Returns the folder with a release's files. The number changes whenever the list of packages does.
     pub(crate) fn tree(&self, release: Release) -> PathBuf {
-        self.0.join(format!("tree-{release}-2"))
+        let version = if release == Release::Trixie { 3 } else { 2 };
+        self.0.join(format!("tree-{release}-{version}"))
     }
 
     /// Copies a release's root file system, for a guest that keeps it.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Parser;
 use tartan_vm::{Cache, Guest, Release};
 
@@ -19,7 +19,7 @@ The first run builds what it needs from Debian's packages, as root, in some minu
 #[derive(Parser)]
 #[command(name = "tartan-vm", after_help = EXAMPLES)]
 struct Cli {
-    /// The release: 12 has Linux 6.1, 13 has Linux 6.12
+    /// The release: 12 has Linux 6.1, 13 has Linux 6.12; sid only fills the cache for tests of Docker 28
     #[arg(long, value_enum, default_value = "13")]
     release: Release,
     /// A folder that is there inside, read-only and at the same path
@@ -46,6 +46,7 @@ fn main() -> Result<ExitCode> {
     if command.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
+    ensure!(Release::ALL.contains(&release), "Debian {release} has no kernel here; use --release 12 or 13");
     let guest = Guest { release, folders, disk: None, modules, own_time, limit: Duration::from_secs(limit) };
     Ok(ExitCode::from(u8::try_from(guest.run(&cache, &command)?).unwrap_or(1)))
 }

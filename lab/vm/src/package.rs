@@ -70,7 +70,9 @@ impl Suite {
         let security = place(|release| release.ends_with("-security")).filter(|_| is_released);
         let security = security.map(|at| format!("{at} {}-security main", self.name));
         let main = [main("")].into_iter().chain(is_released.then(|| main("-updates")));
-        Ok(main.chain(security).map(|line| format!("deb [signed-by={KEYRING}] {line}")).collect())
+        // The lists of the unreleased suite expire after a week, and a mirror may be an older snapshot. They are still verified.
+        let expiry = if is_released { "" } else { " check-valid-until=no" };
+        Ok(main.chain(security).map(|line| format!("deb [signed-by={KEYRING}{expiry}] {line}")).collect())
     }
 
     /// Runs a program of apt's on these lists.

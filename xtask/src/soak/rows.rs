@@ -160,6 +160,11 @@ const ROWS: &[Row] = &[
     row("runtimes::storm", "Docker and agents are killed while containers come and go").needs(kernels::run),
     row("runtimes::podman_storm", "agents are killed while podman's containers come and go")
         .needs(kernels::run),
+    row("habits::docker_20", "names, published ports and networks work as Docker 20.10's users expect")
+        .needs(kernels::run),
+    row("habits::docker_26", "names, published ports and networks with Docker 26").needs(kernels::run),
+    row("habits::docker_28", "names, published ports and networks with Docker 28, from Debian sid"),
+    row("habits::podman_5", "names, published ports and networks with podman 5").needs(kernels::run),
     row("runtimes::reboot", "a machine with Docker is rebooted").needs(kernels::run),
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
     row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")

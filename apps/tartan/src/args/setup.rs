@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
-use tartan_model::Cidr;
+use clap::{Args, Subcommand};
+use tartan_model::{Cidr, NetworkName};
 use tartan_objects::network::Preset;
 
 use crate::usage::preset;
@@ -67,6 +67,28 @@ pub(crate) struct Join {
     pub(crate) etcd_ca_text: Option<String>,
     #[command(flatten)]
     pub(crate) places: SetupPlaces,
+}
+
+/// What to do with networks.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NetworkVerb {
+    /// Create a network that is isolated from the others
+    ///
+    /// The network gets the settings of the network default, a free VNI, and a free range unless you name one. The command prints
+    /// how to make it known to Docker and podman. An existing network is not changed.
+    #[command(
+        after_help = "Examples:\n  tartan network create back\n  tartan network create back --pool 10.7.0.0/16"
+    )]
+    Create {
+        /// The name of the new ClusterNetwork
+        name: NetworkName,
+        /// An address range for containers; can be repeated [default: a free one of 10.245.0.0/16 and following]
+        #[arg(long = "pool", value_name = "CIDR")]
+        pools: Vec<Cidr>,
+        /// Do not ask if a pool overlaps a route of this machine
+        #[arg(short, long)]
+        yes: bool,
+    },
 }
 
 /// Where the files are that a setup writes.

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde_json::{Map, Value, json};
+use tartan_api::docker::DAEMON_CONFIG;
 
-const FILE: &str = "etc/docker/daemon.json";
 /// Files that name the host's resolvers. The first may name only one on loopback, which containers cannot ask; the second is that
 /// one's own (systemd-resolved(8)).
 const RESOLVERS: [&str; 2] = ["etc/resolv.conf", "run/systemd/resolve/resolv.conf"];
@@ -27,7 +27,7 @@ impl DaemonConfig {
     /// # Errors
     /// When the file cannot be read, or Docker could not either.
     pub(crate) fn read(root: &Path) -> Result<DaemonConfig> {
-        let path = root.join(FILE);
+        let path = root.join(DAEMON_CONFIG);
         let keys = match fs::read(&path) {
             Ok(text) => serde_json::from_slice(&text)
                 .with_context(|| format!("{} is no JSON object", path.display()))?,
@@ -122,7 +122,7 @@ mod tests {
         let mut config = DaemonConfig::read(root).unwrap();
         change(&mut config, SERVER.parse().unwrap());
         config.write().unwrap();
-        fs::read(root.join(FILE)).map_or(Value::Null, |text| serde_json::from_slice(&text).unwrap())
+        fs::read(root.join(DAEMON_CONFIG)).map_or(Value::Null, |text| serde_json::from_slice(&text).unwrap())
     }
 
     #[test]
@@ -135,12 +135,12 @@ mod tests {
         assert!(DaemonConfig::read(root.path()).unwrap().names(SERVER.parse().unwrap()));
         assert_eq!(changed(root.path(), DaemonConfig::remove), Value::Null);
         // What a person has written stays.
-        write(root.path(), FILE, r#"{"live-restore": true, "dns": ["198.51.100.1"]}"#);
+        write(root.path(), DAEMON_CONFIG, r#"{"live-restore": true, "dns": ["198.51.100.1"]}"#);
         let added = json!({"live-restore": true, "dns": [SERVER, "198.51.100.1"]});
         assert_eq!(changed(root.path(), DaemonConfig::add), added);
         let own = json!({"live-restore": true, "dns": ["198.51.100.1"]});
         assert_eq!(changed(root.path(), DaemonConfig::remove), own);
-        write(root.path(), FILE, "{live-restore}");
+        write(root.path(), DAEMON_CONFIG, "{live-restore}");
         assert!(DaemonConfig::read(root.path()).is_err());
     }
 

@@ -32,6 +32,13 @@ pub(super) fn check(pools: &[Pool]) -> Result<()> {
     Ok(())
 }
 
+/// Returns true if no interface and no route of this machine overlaps these ranges.
+pub(super) fn are_unused(ranges: &[Cidr]) -> bool {
+    let pools: Vec<Pool> = ranges.iter().filter_map(|range| Pool::new(*range, None).ok()).collect();
+    let routes = Kernel::read_foreign_routes(ranges).unwrap_or_default();
+    check(&pools).is_ok() && !routes.iter().any(|route| ranges.iter().any(|range| route.dst.overlaps(range)))
+}
+
 /// Warns of pools that overlap a route of this machine, such as that of a company's VPN, and asks on a terminal.
 pub(super) fn confirm_routes(pools: &[Pool], prompt: Prompt) -> Result<()> {
     let pools: Vec<Cidr> = pools.iter().map(Pool::cidr).collect();

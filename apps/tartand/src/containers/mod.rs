@@ -7,9 +7,8 @@ mod podman;
 use std::convert::Infallible;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use tartan_model::AttachmentKey;
 use crate::config::ContainerConfig;
 use crate::event::Inbox;
 use crate::metrics::Metrics;
-use docker::{Docker, Driver, Watcher};
+use docker::{DnsSetting, Docker, Driver, Shared, Watcher};
 pub use internal::InternalSubnets;
 use podman::Podman;
 
@@ -33,11 +32,17 @@ const LIMITS: Limits = Limits { connections: 64, time: Duration::from_secs(20), 
 pub struct Containers {
     podman: Podman,
     internal: InternalSubnets,
-    /// Whether the watcher of Docker makes the network `tartan`. Locked while it does.
-    makes_networks: Arc<Mutex<bool>>,
+    docker: Arc<Shared>,
     _driver: Serving,
     /// The watcher of Docker ends when nobody can send any more.
     _running: Sender<Infallible>,
+}
+
+impl Drop for Containers {
+    /// The watcher's thread ends later, and an agent that restarts in the same process binds the same ports.
+    fn drop(&mut self) {
+        self.docker.release_ports();
+    }
 }
 
 impl Containers {
@@ -48,10 +53,11 @@ impl Containers {
     pub fn start(
         config: &ContainerConfig,
         run_dir: &Path,
+        state_dir: &Path,
         inbox: Inbox,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Containers> {
-        Containers::start_on(netns::current()?, config, run_dir, inbox, metrics)
+        Containers::start_on(netns::current()?, config, run_dir, state_dir, inbox, metrics)
     }
 
     /// Starts for the node whose own network namespace is given: interfaces of Docker's containers are made there.
@@ -62,32 +68,36 @@ impl Containers {
         netns: OwnedFd,
         config: &ContainerConfig,
         run_dir: &Path,
+        state_dir: &Path,
         inbox: Inbox,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Containers> {
         let (running, ending) = channel();
-        let has_joined = Arc::new(AtomicBool::new(false));
-        let makes_networks = Arc::new(Mutex::new(true));
+        let shared = Arc::new(Shared::new(state_dir, inbox.clone(), metrics));
         let internal = InternalSubnets::default();
         let docker = config.docker.as_deref().map(Docker::new);
-        if let Some(docker) = docker.clone() {
-            let (joined, makes) = (has_joined.clone(), makes_networks.clone());
-            let watcher =
-                Watcher::new(docker, inbox.clone(), metrics.clone(), joined, makes, internal.clone(), ending);
-            let watch = thread::Builder::new().name("docker".into()).spawn(move || watcher.run());
-            watch.context("cannot start a thread")?;
-        }
-        let driver = Driver::new(netns, docker, inbox.clone(), metrics, has_joined);
+        let dns = config.docker.as_deref().filter(|_| config.names);
+        let dns = dns.map(|socket| DnsSetting::new(Path::new("/"), socket, run_dir));
+        let watcher =
+            docker.clone().map(|docker| Watcher::new(docker, shared.clone(), dns, internal.clone(), ending));
+        let restoring = shared.clone();
+        let watch = move || {
+            restoring.restore_ports();
+            drop(restoring);
+            watcher.into_iter().for_each(Watcher::run);
+        };
+        thread::Builder::new().name("docker".into()).spawn(watch).context("cannot start a thread")?;
+        let driver = Driver::new(netns, docker, shared.clone());
         let listen = Listen::Unix(run_dir.join(SOCKET));
         let driver = serve_within(&listen, Arc::new(driver), LIMITS).context("cannot serve Docker")?;
         let podman = Podman::new(config.podman.clone(), inbox);
         podman.resume();
-        Ok(Containers { podman, internal, makes_networks, _driver: driver, _running: running })
+        Ok(Containers { podman, internal, docker: shared, _driver: driver, _running: running })
     }
 
     /// Makes no more networks in Docker, as somebody is about to remove them. Waits until none is being made.
     pub fn stop_making_networks(&self) {
-        *self.makes_networks.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        self.docker.stop_making_networks();
     }
 
     /// The subnets of Docker's internal networks.

@@ -147,6 +147,11 @@ impl Prober {
         self.paths.since(peer)
     }
 
+    /// Returns true if a peer answers probes in no network and no family.
+    pub(crate) fn is_silent(&self, peer: &NodeId) -> bool {
+        self.engine.report(peer).map(|target| target.health.is_down()).min() == Some(true)
+    }
+
     /// Whether some path leads to a peer.
     pub(crate) fn has_path(&self, peer: &NodeId) -> bool {
         self.paths.has(peer)

@@ -112,6 +112,7 @@ impl Pods {
                 self.detach(state.world().workloads.stale(&list, &valid), Some(reply), state, kernel);
             }
             PodRequest::Reserve { wanted, reply } => self.runtimes.reserve(wanted, reply, now),
+            PodRequest::Publish { key, ports, reply } => self.runtimes.publish(key, ports, reply, state),
             PodRequest::Describe { key, about } => {
                 state.apply(Update::Described(key.clone(), about));
                 self.runtimes.note_moved(key);
@@ -151,8 +152,12 @@ impl Pods {
         moved |= self.advance_adds(state, kernel, names);
         moved |= self.begin_adds(state, kernel, now);
         moved |= self.answer_reservations(state, now);
+        self.runtimes.confirm_ports(state, kernel);
         moved |= self.enter_containers(state, kernel);
         moved |= self.recreate_missing(state, kernel, now);
+        if moved {
+            names.update_clients(state.world());
+        }
         // Where nothing moves, a kernel that cannot be read gets the time to be read again.
         if moved && self.has_requests() {
             kernel.resync_without_delay();

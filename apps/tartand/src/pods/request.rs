@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 
 use tartan_api::cni::{Add, Added, Check};
 use tartan_decide::{Description, Reservation};
-use tartan_model::{AttachmentKey, InterfaceAddress, ListName};
+use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, ListName};
 
 use crate::pods::RuntimeReport;
 use crate::reply::Reply;
@@ -46,6 +46,15 @@ pub enum PodRequest {
         wanted: Reservation,
         /// Where the address goes, as the container's interface will carry it.
         reply: Reply<InterfaceAddress>,
+    },
+    /// Replace the host ports of an interface. The reply comes once the kernel forwards them.
+    Publish {
+        /// The interface.
+        key: AttachmentKey,
+        /// The ports.
+        ports: Vec<HostPort>,
+        /// Where the answer goes.
+        reply: Reply<()>,
     },
     /// Take note of what a runtime tells of a container that runs.
     Describe {

@@ -6,9 +6,9 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Instant;
 
-use tartan_api::rpc::Failure;
-use tartan_decide::{EndpointChoice, Refused, Reservation, Update};
-use tartan_model::{AttachmentKey, InterfaceAddress, NetnsPlace};
+use tartan_api::rpc::{Failure, FailureCode};
+use tartan_decide::{EndpointChoice, Refused, Reservation, Scope, Update};
+use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, NetnsPlace};
 
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::pods::add::{PATIENCE, code_of, is_retryable};
@@ -24,6 +24,8 @@ pub enum RuntimeReport {
     Docker(DockerStatus),
     /// Whose labels podman does not tell, and why, as people read it; None if it tells all.
     Podman(Option<String>),
+    /// Descriptions of the published ports of Docker's containers that another program has bound.
+    PortConflicts(Vec<String>),
 }
 
 /// What is wrong with Docker.
@@ -33,6 +35,10 @@ pub struct DockerStatus {
     pub failure: Option<String>,
     /// How its network `tartan` is not as it should be, as people read it.
     pub network: Option<String>,
+    /// Descriptions of its networks that share a subnet, and are therefore not isolated.
+    pub shared_subnets: Vec<String>,
+    /// The step that makes it use the node's name server, if it does not.
+    pub dns_remedy: Option<String>,
     /// The containers that it could not start.
     pub stayed_down: Vec<String>,
 }
@@ -43,7 +49,10 @@ pub(crate) struct Runtimes {
     pub(crate) docker: DockerStatus,
     /// Whose labels podman does not tell, and why.
     pub(crate) podman: Option<String>,
+    pub(crate) port_conflicts: Vec<String>,
     reserving: Vec<QueuedReservation>,
+    /// Interfaces whose host ports have changed and are on their way into the kernel.
+    publishing: Vec<(AttachmentKey, Reply<()>)>,
     /// Interfaces of containers that run, to be found where Docker has moved them.
     moved: BTreeSet<AttachmentKey>,
 }
@@ -64,6 +73,35 @@ impl Runtimes {
         match report {
             RuntimeReport::Docker(status) => self.docker = status,
             RuntimeReport::Podman(failure) => self.podman = failure,
+            RuntimeReport::PortConflicts(conflicts) => self.port_conflicts = conflicts,
+        }
+    }
+
+    /// Replaces the host ports of an interface.
+    pub(super) fn publish(
+        &mut self,
+        key: AttachmentKey,
+        ports: Vec<HostPort>,
+        reply: Reply<()>,
+        state: &mut NodeState,
+    ) {
+        let is_removal = ports.is_empty();
+        match state.set_host_ports(key.clone(), ports) {
+            // Docker ignores a failed removal, and the journal is retried.
+            Ok(is_recorded) if is_recorded || is_removal => self.publishing.push((key, reply)),
+            Ok(_) => {
+                reply.send(Err(failure(FailureCode::TryAgain, state.journal().failure().unwrap_or_default())))
+            }
+            Err(refused) => reply.send(Err(failure(FailureCode::Invalid, refused.to_string()))),
+        }
+    }
+
+    /// Answers the requests for host ports, after the kernel was reconciled.
+    pub(super) fn confirm_ports(&mut self, state: &NodeState, kernel: &KernelSync<impl NodeKernel>) {
+        for (key, reply) in self.publishing.drain(..) {
+            let endpoint = state.world().workloads.endpoint(&key).map(|attached| &attached.endpoint);
+            let missing = endpoint.and_then(|it| kernel.view().incomplete(&Scope::Endpoint(key.clone()), it));
+            reply.send(missing.map_or(Ok(()), |reason| Err(failure(FailureCode::Kernel, reason))));
         }
     }
 

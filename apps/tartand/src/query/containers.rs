@@ -1,10 +1,11 @@
 //! What those want to know who deal with Docker and podman, and what a person should know of that.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::{Phase, Refused, query};
-use tartan_model::{AttachmentKey, Cidr, Endpoint, HostPort, PodName, Port, Runtime};
+use tartan_model::{AttachmentKey, Cidr, Endpoint, Family, HostPort, Names, NetworkName, PodName, Runtime};
 
 use crate::cluster::names;
 use crate::query::{Report, View};
@@ -24,6 +25,12 @@ pub(crate) struct RuntimeInterface {
     pub(crate) awaits_labels: bool,
     /// Whether it is not known where Docker has moved it.
     pub(crate) is_outside: bool,
+    /// The address families for which it has a default route.
+    pub(crate) default_routes: Vec<Family>,
+    /// True if it has an IPv6 address.
+    pub(crate) has_ipv6: bool,
+    /// The node's ports that are forwarded to it.
+    pub(crate) host_ports: Vec<HostPort>,
 }
 
 impl View<'_> {
@@ -36,6 +43,14 @@ impl View<'_> {
                 pod: endpoint.pod.clone(),
                 awaits_labels: container.awaits_labels,
                 is_outside: endpoint.is_outside(),
+                default_routes: endpoint
+                    .routes
+                    .iter()
+                    .filter(|it| it.length() == 0)
+                    .map(Cidr::family)
+                    .collect(),
+                has_ipv6: endpoint.addresses.iter().any(IpAddr::is_ipv6),
+                host_ports: endpoint.host_ports.clone(),
             })
         };
         self.wanted_endpoints().filter_map(interface).collect()
@@ -46,6 +61,12 @@ impl View<'_> {
         query::docker_subnets(self.state.world())
     }
 
+    /// Returns the pools of all ClusterNetworks.
+    pub(crate) fn pools(&self) -> BTreeMap<Cidr, NetworkName> {
+        let networks = self.state.world().networks.iter();
+        networks.flat_map(|network| network.ranges().map(|pool| (pool, network.name.clone()))).collect()
+    }
+
     /// Whether a Docker network may have this range.
     pub(crate) fn check_subnet(&self, subnet: &Cidr) -> Result<(), Failure> {
         let code = |refused: &Refused| match refused {
@@ -54,16 +75,6 @@ impl View<'_> {
         };
         let found = query::subnet_network(self.state.world(), subnet);
         found.map(|_| ()).map_err(|refused| failure(code(&refused), refused.to_string()))
-    }
-
-    /// The first port of the node, from this one to the last, that leads to no pod.
-    pub(crate) fn free_host_port(&self, first: &HostPort, last: Port) -> Option<HostPort> {
-        self.state.world().workloads.free_host_port(first, last)
-    }
-
-    /// The addresses at which a client reaches the containers that have a name, on all nodes.
-    pub(crate) fn addresses_named(&self, name: &str, client: Option<IpAddr>) -> Option<Vec<IpAddr>> {
-        query::addresses_named(self.state.world(), name, client)
     }
 
     fn wanted_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
@@ -78,8 +89,39 @@ impl View<'_> {
         let docker = &runtimes.docker;
         let unreachable = docker.failure.as_ref().map(|text| Report::new("DockerUnreachable", text));
         let network = docker.network.as_ref().map(|text| Report::new("DockerNetworkDiffers", text));
-        let reports = unreachable.into_iter().chain(network).chain(stayed_down(&docker.stayed_down));
-        reports.chain(self.unknown_labels().into_iter().flatten()).chain(self.unserved_names()).collect()
+        let shared = docker.shared_subnets.iter().map(|text| Report::new("DockerNetworksNotIsolated", text));
+        let ports = runtimes.port_conflicts.iter().map(|text| Report::new("PublishedPortInUse", text));
+        let reports = unreachable.into_iter().chain(network).chain(shared).chain(ports);
+        let reports = reports
+            .chain(stayed_down(&docker.stayed_down))
+            .chain(self.unknown_labels().into_iter().flatten());
+        reports
+            .chain(self.unserved_names())
+            .chain(self.blocked_names())
+            .chain(self.bypassed_names())
+            .collect()
+    }
+
+    /// Returns a warning if the host's firewall drops containers' DNS queries.
+    fn blocked_names(&self) -> Option<Report> {
+        let links = Some(&self.names.report().blocked_links).filter(|links| !links.is_empty())?;
+        let message = format!(
+            "this host's firewall drops DNS queries from {}, so lookups there are slow or fail; allow UDP and TCP port 53 to \
+            {} from these interfaces",
+            Names::of(links),
+            Names::of(self.names.servers(self.state.world())),
+        );
+        Some(Report::new("NamesBlocked", message))
+    }
+
+    /// Returns a warning if Docker's containers cannot find the containers of other hosts by their bare names.
+    fn bypassed_names(&self) -> Option<Report> {
+        let remedy = self.pods.runtimes().docker.dns_remedy.as_ref()?;
+        let has_peers = self.state.world().peers.iter().next().is_some();
+        let message = format!(
+            "Docker does not use Tartan's name server, so its containers do not find those of other hosts by name; {remedy}"
+        );
+        has_peers.then(|| Report::new("DockerDnsNotSet", message))
     }
 
     /// Containers that policies shut, as podman or Docker cannot be asked for their labels.
@@ -113,7 +155,7 @@ impl View<'_> {
         let has_containers = self.wanted_endpoints().any(|endpoint| endpoint.container.is_some());
         let is_old = query::lacks_name_servers(self.state.world()) && has_containers;
         let old_kernel = is_old.then_some("this kernel is older than Linux 5.18");
-        let reason = old_kernel.or(self.names.failure())?;
+        let reason = old_kernel.or(self.names.report().failure.as_deref())?;
         Some(Report::new("NamesNotServed", format!("containers do not find each other by name: {reason}")))
     }
 }

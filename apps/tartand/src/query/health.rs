@@ -90,15 +90,10 @@ impl<'a> ClusterHealth<'a> {
         };
         NodeFacts {
             is_alive: !self.is_down(node),
-            is_reached: self.view.prober.has_path(node) && !self.is_silent(node),
+            is_reached: self.view.prober.has_path(node) && !self.view.prober.is_silent(node),
             has_password: has_key.or(has_password),
             state: self.published(node).map_or(HealthState::Unknown, HealthSummary::state),
         }
-    }
-
-    /// Returns true if a peer answers in no network and no family.
-    fn is_silent(&self, node: &NodeId) -> bool {
-        self.view.prober.engine().report(node).map(|target| target.health.is_down()).min() == Some(true)
     }
 
     /// Returns warnings about peers that are unhealthy, that drop this node's traffic, or whose agents are down.
@@ -112,8 +107,9 @@ impl<'a> ClusterHealth<'a> {
             Some(Report::new("PeerUnhealthy", format!("it reports itself {state}: {}", condition.message)))
         });
         // A silent peer has a warning already. One that never published its health may not run Tartan's agent at all.
-        let is_absent =
-            |peer: &&Node| self.is_down(&peer.id) && peer.health.is_some() && !self.is_silent(&peer.id);
+        let is_absent = |peer: &&Node| {
+            self.is_down(&peer.id) && peer.health.is_some() && !self.view.prober.is_silent(&peer.id)
+        };
         let absent: Vec<NodeId> = peers().filter(is_absent).map(|peer| peer.id).collect();
         let message = "its agent is down or cannot reach the cluster; its kernel keeps its current rules";
         reports.extend(self.view.about_peers(&absent, |_| Some(Report::new("PeerAgentDown", message))));

@@ -10,7 +10,7 @@ use tartan_decide::{
     AddressInBlock, Attach, CacheInvalidation, Condition, Decision, Effects, Phase, Refused, Reservation,
     Scope, Update, World,
 };
-use tartan_model::{AttachmentKey, InterfaceAddress};
+use tartan_model::{AttachmentKey, HostPort, InterfaceAddress};
 use tracing::{error, warn};
 
 pub use journal::Journal;
@@ -106,6 +106,19 @@ impl NodeState {
     /// When the interface cannot be had; nothing has changed then.
     pub(crate) fn attach(&mut self, attach: Attach) -> Result<bool, Refused> {
         let effects = self.world.apply(Update::Attach(attach))?;
+        Ok(self.take(effects))
+    }
+
+    /// Replaces the host ports of an interface. Returns false if they could not be written down.
+    ///
+    /// # Errors
+    /// Fails if another pod has one of the ports. Nothing has changed then.
+    pub(crate) fn set_host_ports(
+        &mut self,
+        key: AttachmentKey,
+        ports: Vec<HostPort>,
+    ) -> Result<bool, Refused> {
+        let effects = self.world.apply(Update::HostPorts(key, ports))?;
         Ok(self.take(effects))
     }
 

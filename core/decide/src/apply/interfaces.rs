@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use tartan_model::{AttachmentKey, Cidr, Endpoint, Family};
+use tartan_api::container::NAME_SERVERS;
+use tartan_model::{Attachment, AttachmentKey, Cidr, Endpoint, Family, HostPort};
 use tartan_objects::label::texts;
 use tartan_objects::network::Network;
 
@@ -26,7 +27,14 @@ pub(super) fn add(world: &mut World, mut attach: Attach) -> Result<Effects, Refu
     if !is_primary {
         drop_sibling_host_ports(world, &mut attach);
     }
-    check_host_ports(world, &attach)?;
+    check_host_ports(world, &attach.key, &attach.host_ports)?;
+    if attach.container.as_ref().is_some_and(|it| !it.extra_addresses.is_empty()) && !network.is_segment() {
+        return Err(Refused::NoSegment(network.name.clone()));
+    }
+    let ordinal = free_ordinal(world, &attach.key, network);
+    if let Some(container) = &mut attach.container {
+        container.ordinal = ordinal;
+    }
     let routes = choose_routes(world, &attach, network, &families);
     let inputs = AllocationInputs {
         local: &world.local,
@@ -72,7 +80,7 @@ pub(super) fn add(world: &mut World, mut attach: Attach) -> Result<Effects, Refu
     if has_other_network(world, &attach.network) {
         effects.dirty.extend(address_scopes(world, &attach.network));
     }
-    effects.dirty.extend(has_host_ports.then_some(Scope::Node));
+    effects.dirty.extend(needs_chains(&endpoint).then_some(Scope::Node));
     effects.records.push(Record::Adding(endpoint));
     if is_primary && has_host_ports {
         // Host ports lead to only one interface of a container.
@@ -94,7 +102,7 @@ pub(super) fn finish_adding(world: &mut World, key: &AttachmentKey) -> Effects {
 pub(super) fn restore(world: &mut World, endpoint: Endpoint) -> Effects {
     world.ipam.restore_endpoint(&endpoint);
     let mut scopes = address_scopes(world, &endpoint.network);
-    scopes.extend((!endpoint.host_ports.is_empty()).then_some(Scope::Node));
+    scopes.extend(needs_chains(&endpoint).then_some(Scope::Node));
     let key = endpoint.key.clone();
     let moved = world.workloads.insert(endpoint, Phase::InService);
     scopes.extend(update_claimants(world, &moved.macs, &moved.addresses));
@@ -111,6 +119,27 @@ pub(super) fn describe(world: &mut World, key: AttachmentKey, description: Descr
             endpoint.labels.entry(name).or_insert(value);
         }
     })
+}
+
+/// Replaces the host ports of an interface.
+pub(super) fn set_host_ports(
+    world: &mut World,
+    key: AttachmentKey,
+    ports: Vec<HostPort>,
+) -> Result<Effects, Refused> {
+    check_host_ports(world, &key, &ports)?;
+    // An earlier release gave the ports to the container's first interface, which need not be Docker's gateway.
+    let siblings: Vec<AttachmentKey> = world.workloads.siblings(&key).map(|it| it.key.clone()).collect();
+    let mut effects = dirty([Scope::Node]);
+    for sibling in siblings {
+        let is_kept = |own: &HostPort| !ports.iter().any(|port| port.overlaps(own));
+        effects = effects.and(edit(world, sibling, |sibling| sibling.host_ports.retain(is_kept)));
+    }
+    // The bridge accepts packets for 127.0.0.1 only while one of its pods has such a port.
+    effects
+        .dirty
+        .extend(world.workloads.endpoint(&key).map(|it| Scope::Network(it.endpoint.network.clone())));
+    Ok(effects.and(edit(world, key, |endpoint| endpoint.host_ports = ports)))
 }
 
 /// Edits an interface and journals the result. Does nothing if the interface is being removed.
@@ -132,7 +161,7 @@ pub(super) fn remove(world: &mut World, key: AttachmentKey) -> Effects {
     let Some((endpoint, moved)) = world.workloads.remove(&key) else { return Effects::default() };
     let mut effects = dirty(update_claimants(world, &moved.macs, &moved.addresses)).and(changed(world, &key));
     effects.dirty.extend(address_scopes(world, &endpoint.network));
-    effects.dirty.extend((!endpoint.host_ports.is_empty()).then_some(Scope::Node));
+    effects.dirty.extend(needs_chains(&endpoint).then_some(Scope::Node));
     effects.records.push(Record::EndpointGone(key));
     for (address, block) in endpoint.addresses.iter().zip(&endpoint.blocks) {
         effects
@@ -140,6 +169,11 @@ pub(super) fn remove(world: &mut World, key: AttachmentKey) -> Effects {
             .extend(world.ipam.release((endpoint.network.clone(), *block, *address), &world.networks));
     }
     effects
+}
+
+/// Returns true if an interface needs nftables chains that the node does not always have.
+fn needs_chains(endpoint: &Endpoint) -> bool {
+    !endpoint.host_ports.is_empty() || endpoint.is_internal()
 }
 
 /// Passes a new, changed or removed interface to the policy compiler.
@@ -155,7 +189,24 @@ fn changed(world: &mut World, key: &AttachmentKey) -> Effects {
 fn becomes_primary(world: &World, attach: &Attach) -> bool {
     let has_same_network =
         || world.workloads.siblings(&attach.key).any(|other| other.network == attach.network);
-    is_podman_primary(&attach.key, attach.container.as_ref()) == Some(true) && !has_same_network()
+    is_podman_primary(&attach.key, attach.container.as_ref()) == Some(true)
+        && !has_same_network()
+        && !is_internal(attach)
+}
+
+fn is_internal(attach: &Attach) -> bool {
+    attach.container.as_ref().is_some_and(|container| container.is_internal)
+}
+
+/// Returns the lowest ordinal that no other interface of the container has.
+fn free_ordinal(world: &World, key: &AttachmentKey, network: &Network) -> u8 {
+    let taken: Vec<u8> =
+        world.workloads.siblings(key).map(|it| it.container.as_ref().map_or(0, |it| it.ordinal)).collect();
+    // A segment has the same IPv6 gateway as the routed interface with ordinal 0, and the container may join it later.
+    let has_segment =
+        || world.networks.iter().any(|other| other.is_segment() && other.has_family(Family::Ipv6));
+    let first = u8::from(network.attachment == Attachment::Routed && has_segment());
+    (first..u8::MAX).find(|ordinal| !taken.contains(ordinal)).unwrap_or(u8::MAX)
 }
 
 /// Removes the host ports that another interface of the container already has. Runtimes request the ports with every
@@ -169,43 +220,43 @@ fn drop_sibling_host_ports(world: &World, attach: &mut Attach) {
 
 /// Checks that no other container uses the requested host ports. A pod that is being removed still counts, because the
 /// kernel may still forward packets to it.
-fn check_host_ports(world: &World, attach: &Attach) -> Result<(), Refused> {
+fn check_host_ports(world: &World, key: &AttachmentKey, ports: &[HostPort]) -> Result<(), Refused> {
     let others = world.workloads.interfaces();
-    let others = others.filter(|other| other.key.container != attach.key.container);
+    let others = others.filter(|other| other.key.container != key.container);
     let taken = others.flat_map(|other| other.host_ports.iter().map(move |port| (port, &other.pod)));
-    let mut taken = taken.filter(|(taken, _)| attach.host_ports.iter().any(|port| port.overlaps(taken)));
+    let mut taken = taken.filter(|(taken, _)| ports.iter().any(|port| port.overlaps(taken)));
     match taken.next() {
         Some((port, pod)) => Err(Refused::HostPortTaken { port: *port, pod: pod.clone() }),
         None => Ok(()),
     }
 }
 
-/// Returns the destinations that a new interface routes through its gateway.
+/// Returns the destinations that a new interface has routes to.
 ///
-/// The interface gets the default route if the pod has none yet. Otherwise it gets routes to its network's pools,
-/// unless the container already has an interface in that network. It gets both if its default route may be overridden:
-/// by one of Docker's own networks, or by the `eth0` that a podman container gets later.
+/// The interface gets the default route if the pod has none yet. Each interface of a Docker container gets one, because Docker
+/// chooses among them. An interface that does not have the default route, or may lose it, gets routes to its network's pools. A
+/// container's interface then also gets routes to the name server and, in a segment, for multicast.
 fn choose_routes(world: &World, attach: &Attach, network: &Network, families: &[Family]) -> Vec<Cidr> {
     let has_same_network = world.workloads.siblings(&attach.key).any(|other| other.network == attach.network);
-    let sibling_has_default = |family: &Family| {
-        world.workloads.siblings(&attach.key).any(|other| other.routes.contains(&Cidr::everything(*family)))
-    };
-    let takes_over = becomes_primary(world, attach);
-    // A namespace that does not exist yet cannot be inspected, so the container's known interfaces are checked instead.
-    let has_default = |family: &Family| match attach.netns.is_unmade() {
-        true => sibling_has_default(family),
-        false => attach.default_routes.contains(family) && !takes_over,
-    };
+    let is_of_docker = attach.netns.is_unmade();
+    let takes_over = is_of_docker || becomes_primary(world, attach);
+    let gets_default =
+        |family: Family| !is_internal(attach) && (takes_over || !attach.default_routes.contains(&family));
     let may_be_overridden =
-        attach.netns.is_unmade() || is_podman_primary(&attach.key, attach.container.as_ref()) == Some(false);
-    let pools = |family: Family| {
-        network.ranges().filter(|pool| !has_same_network && pool.family() == family).collect::<Vec<_>>()
-    };
+        is_of_docker || is_podman_primary(&attach.key, attach.container.as_ref()) == Some(false);
+    let mut specific: Vec<Cidr> = Vec::new();
+    if !has_same_network || is_internal(attach) {
+        specific.extend(network.ranges());
+    }
+    if !has_same_network && attach.container.is_some() {
+        specific.extend(NAME_SERVERS.map(Cidr::host).into_iter().filter(|_| world.workloads.serves_names()));
+        // The kernel routes IPv6 multicast through the table `local`, in which every interface has a route.
+        specific.extend(network.is_segment().then(|| Cidr::multicast(Family::Ipv4)));
+    }
     let of = |family: &Family| {
-        let default = (!has_default(family)).then(|| Cidr::everything(*family));
-        let needs_pools = default.is_none() || may_be_overridden;
-        let pools = if needs_pools { pools(*family) } else { Vec::new() };
-        default.into_iter().chain(pools)
+        let default = gets_default(*family).then(|| Cidr::everything(*family));
+        let is_needed = |range: &&Cidr| range.family() == *family && (default.is_none() || may_be_overridden);
+        default.into_iter().chain(specific.iter().filter(is_needed).copied()).collect::<Vec<_>>()
     };
     families.iter().flat_map(of).collect()
 }

@@ -12,7 +12,7 @@ use tartan_model::{
 };
 
 use super::{GATEWAY_IPV4, GATEWAY_IPV6, element, forwarding_link, link_local, link_local_of, via};
-use crate::containers::is_podman_primary;
+use crate::containers::{internal_ranges, is_podman_primary};
 use crate::lower::bandwidth::limit;
 use crate::policy::aliases::address_for;
 use crate::{EndpointChoice, PodNetwork};
@@ -57,18 +57,17 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
     let address = pod_address(address, network);
     let mut rows = vec![Row::Address(Address { link: link.clone(), address, scope: AddressScope::Global })];
     let metric = metric_inside(endpoint, network.range.family());
-    let route = |dst| Route { metric, ..via(dst, gateway, link, None) };
+    let on_link =
+        |dst| Route { dst, metric, kind: RouteKind::Link { link: link.clone() }, source: None, mtu: None };
+    let route = |dst: Cidr| match dst.first().is_multicast() {
+        true => on_link(dst),
+        false => Route { metric, ..via(dst, gateway, link, None) },
+    };
     rows.extend(routes_of(endpoint, network).map(|dst| Row::Route(route(dst))));
     if endpoint.attachment == Attachment::Routed && address.family() == Family::Ipv4 {
         // The default route is `onlink`, but other routes need a route to the gateway, or the kernel rejects them. VPN
         // clients and the CNI plugin `sbr` add such routes.
-        rows.push(Row::Route(Route {
-            dst: Cidr::host(gateway),
-            metric,
-            kind: RouteKind::Link { link: link.clone() },
-            source: None,
-            mtu: None,
-        }));
+        rows.push(Row::Route(on_link(Cidr::host(gateway))));
     }
     // With a static neighbor entry, the first packet does not wait for ARP or NDP, and no setting or firewall on the
     // host can break the gateway's resolution.
@@ -83,11 +82,22 @@ fn inside_address(choice: &EndpointChoice, link: &IfName, address: IpAddr, netwo
 /// recreated. In a podman container, the default route of `eth0` takes precedence, whichever network created it.
 fn metric_inside(endpoint: &Endpoint, family: Family) -> u32 {
     let (container, usual) = (endpoint.container.as_ref(), Route::usual_metric(family));
+    let ordinal = container.map_or(0, |container| u32::from(container.ordinal));
     match is_podman_primary(&endpoint.key, container) {
         Some(true) => usual.min(PODMAN_METRIC - 1),
-        Some(false) => usual.max(PODMAN_METRIC + 1),
-        None => usual + u32::from(container.is_some_and(|it| it.runtime == Runtime::Docker)),
+        Some(false) => usual.max(PODMAN_METRIC + 1) + ordinal,
+        None => usual + u32::from(container.is_some_and(|it| it.runtime == Runtime::Docker)) + ordinal,
     }
+}
+
+/// Returns the gateway of a further routed interface of a Docker container, or `None` if the interface has the usual one. Docker
+/// finds the interface for a route by looking up its gateway, so two interfaces must not share one.
+pub(crate) fn own_gateway(endpoint: &Endpoint, family: Family) -> Option<IpAddr> {
+    let container = endpoint.container.as_ref().filter(|_| endpoint.attachment == Attachment::Routed)?;
+    (container.runtime == Runtime::Docker && container.ordinal > 0).then(|| match family {
+        Family::Ipv4 => [169, 254, 2, container.ordinal].into(),
+        Family::Ipv6 => [0xfe80, 0, 0, 0, 0, 0, 2, container.ordinal.into()].into(),
+    })
 }
 
 /// Returns the destinations that a pod reaches through the gateway of one of its addresses.
@@ -116,6 +126,8 @@ pub(super) fn lower_endpoint(choice: &EndpointChoice, netns: Option<NetnsToken>)
     let mut filter: Vec<Row> = choice.policy_rows.iter().cloned().map(Row::Policy).collect();
     if choice.open {
         filter.extend(lower_guard(endpoint));
+        let extra = |range: &Cidr| ElementValue::ExtraSource(endpoint.link.clone(), endpoint.mac, *range);
+        filter.extend(choice.extra_sources.iter().map(|range| element(TableFamily::Bridge, extra(range))));
         filter.extend(lower_host_ports(endpoint));
         filter.extend(lower_receiver(endpoint).filter(|_| choice.is_receiver));
         let local = endpoint.addresses.iter().filter(|_| choice.in_segment).copied();
@@ -202,7 +214,15 @@ pub(super) fn lower_guard(endpoint: &Endpoint) -> Vec<Row> {
     // not.
     let port = tables.contains(&TableFamily::Bridge).then(|| ElementValue::Port(link.clone()));
     let port = port.map(|member| element(TableFamily::Bridge, member));
-    tables.iter().flat_map(of_table).chain(port).collect()
+    tables.iter().flat_map(of_table).chain(port).chain(lower_internal(endpoint)).collect()
+}
+
+/// Returns the rows that confine an internal interface to its network.
+fn lower_internal(endpoint: &Endpoint) -> impl Iterator<Item = Row> {
+    endpoint.addresses.iter().filter(|_| endpoint.is_internal()).flat_map(|address| {
+        let ranges = internal_ranges(endpoint, *address).into_iter();
+        ranges.map(|range| element(TableFamily::Inet, ElementValue::Internal(*address, range)))
+    })
 }
 
 /// Truncates a link alias to the kernel's limit of 255 bytes (IFALIASZ), including the terminating NUL. Names are
@@ -214,9 +234,10 @@ fn alias(text: &str) -> String {
 fn lower_routed(choice: &EndpointChoice, address: IpAddr) -> [Row; 3] {
     let family = Family::of(address);
     let link = &choice.endpoint.link;
+    let own = own_gateway(&choice.endpoint, family);
     let gateway = match family {
-        Family::Ipv4 => link_local(link, GATEWAY_IPV4, 32),
-        Family::Ipv6 => link_local(link, GATEWAY_IPV6, 64),
+        Family::Ipv4 => link_local(link, own.unwrap_or(GATEWAY_IPV4), 32),
+        Family::Ipv6 => link_local(link, own.unwrap_or(GATEWAY_IPV6), 64),
     };
     let route = Route {
         dst: Cidr::host(address),

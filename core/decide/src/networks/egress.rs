@@ -1,6 +1,6 @@
 //! Computes the rules for masquerading pod traffic that leaves its network, and for isolating networks from each other.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family};
 use tartan_objects::network::Network;
@@ -102,11 +102,8 @@ fn network_ranges(world: &World) -> Vec<NetworkRanges<'_>> {
 /// Returns the destinations for which a network's pods are not masqueraded. They include multicast, which is not
 /// addressed to a single host. flannel exempts it, too.
 fn exempt_destinations(own: &NetworkRanges<'_>, family: Family) -> impl Iterator<Item = Cidr> {
-    let multicast = match family {
-        Family::Ipv4 => Cidr::containing(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
-        Family::Ipv6 => Cidr::containing(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
-    };
-    let all = own.ranges.iter().chain(&own.network.masquerade_exempt).copied().chain(multicast);
+    let all =
+        own.ranges.iter().chain(&own.network.masquerade_exempt).copied().chain([Cidr::multicast(family)]);
     Cidr::aggregate(all.filter(move |range| range.family() == family)).into_iter()
 }
 

@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Party};
 use tartan_model::{Family, HostPort, PodName};
 
 use crate::networks::egress;
-use crate::{Condition, ExplainError, Phase, World, addresses, containers};
+use crate::{Condition, ExplainError, Phase, World, addresses, containers, dns};
 
 /// Maximum number of address pairs that are evaluated for one query.
 const MAX_PAIRS: usize = 100;
@@ -93,8 +93,8 @@ fn addresses_of_pod(world: &World, pod: &PodName) -> Vec<IpAddr> {
         world.workloads.remote_endpoints(&world.networks, &world.ipam).filter(|remote| remote.pod == pod);
     let mut all: Vec<IpAddr> = own.chain(others.flat_map(|remote| remote.addresses)).collect();
     if pod.namespace.as_str() == NAMESPACE {
-        let named = containers::addresses_named(world, pod.name.as_str(), None).unwrap_or_default();
-        let more: Vec<IpAddr> = named.into_iter().filter(|address| !all.contains(address)).collect();
+        let named = dns::addresses_named(world, pod.name.as_str(), None).into_values().flatten();
+        let more: Vec<IpAddr> = named.filter(|address| !all.contains(address)).collect();
         all.extend(more);
     }
     all
@@ -122,6 +122,16 @@ pub(crate) fn published_port(world: &World, to: IpAddr, query: &Explain) -> Opti
 /// Returns a message if the addresses are in networks that are isolated from each other. A node is exempt as a client,
 /// because it uses its own address in the server's network.
 pub(crate) fn isolation_reason(world: &World, from: IpAddr, to: IpAddr) -> Option<String> {
+    let leaves_internal = |(address, other): (IpAddr, IpAddr)| {
+        let pod = world.workloads.with_address(address).filter(|endpoint| endpoint.is_internal())?;
+        let is_inside = containers::internal_ranges(pod, address).iter().any(|range| range.contains(other));
+        (!is_inside).then(|| {
+            format!("{} is in an internal network, which exchanges no packets with {other}", pod.pod)
+        })
+    };
+    if let Some(reason) = [(from, to), (to, from)].into_iter().find_map(leaves_internal) {
+        return Some(reason);
+    }
     let is_apart = egress::egress_rules(world)?.crosses_networks(from, to)
         && addresses::node_with_address(world, from).is_none();
     let (from, to) =

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_model::{
-    AttachmentKey, Cidr, Endpoint, HostPort, IfName, ListName, Mac, Name, NetworkName, NodeId, PodName, Port,
+    AttachmentKey, Cidr, Endpoint, IfName, ListName, Mac, Name, NetworkName, NodeId, PodName,
     ServiceAccountName,
 };
 use tartan_objects::core_v1::{NamedPort, NamespaceObject, PodObject};
@@ -133,15 +133,6 @@ impl Workloads {
     pub fn stale(&self, list: &ListName, valid: &BTreeSet<AttachmentKey>) -> Vec<AttachmentKey> {
         let of_list = self.interfaces().filter(|endpoint| endpoint.list.as_ref() == Some(list));
         of_list.map(|endpoint| &endpoint.key).filter(|key| !valid.contains(*key)).cloned().collect()
-    }
-
-    /// Returns the first host port from `first` to `last` that no pod uses. Its protocol and address are those of `first`.
-    pub fn free_host_port(&self, first: &HostPort, last: Port) -> Option<HostPort> {
-        let taken = self.interfaces().flat_map(|endpoint| &endpoint.host_ports);
-        let competes = |taken: &&HostPort| taken.overlaps(&HostPort { port: taken.port, ..*first });
-        let taken: BTreeSet<Port> = taken.filter(competes).map(|taken| taken.port).collect();
-        let mut ports = (first.port.get()..=last.get()).filter_map(Port::new);
-        ports.find(|port| !taken.contains(port)).map(|port| HostPort { port, ..*first })
     }
 
     /// Adds an interface, or replaces the one with the same key.

@@ -80,7 +80,7 @@ fn attach(key: &AttachmentKey, runtime: Runtime, ips: &[&str]) -> Attach {
         uid: None,
         host_ports: Vec::new(),
         bandwidth: Bandwidth::default(),
-        container: Some(Container { runtime, names: Vec::new(), awaits_labels: false }),
+        container: Some(Container::new(runtime)),
     }
 }
 
@@ -246,8 +246,9 @@ fn container_names_and_aliases_resolve_across_nodes() {
     // This entry is ignored, because the address is not in one of the publishing node's blocks.
     publish("c", "default/web", "10.0.0.9");
     let named = |world: &World, name: &str| {
-        let found = query::addresses_named(world, name, None)?;
-        Some(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
+        let found = query::addresses_named(world, name, None);
+        let found: BTreeSet<IpAddr> = found.into_values().flatten().collect();
+        (!found.is_empty()).then(|| found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     };
     assert_eq!(named(&world, "web").as_deref(), Some("10.0.0.7 fd00::7"));
     assert_eq!(named(&world, "my_db_1").as_deref(), Some("10.0.5.2"));
@@ -292,8 +293,8 @@ fn two_networks() -> World {
 fn container_resolves_names_only_in_its_own_networks() {
     let world = two_networks();
     let found = |client: &str, name: &str| {
-        let found = query::addresses_named(&world, name, client.parse().ok()).unwrap_or_default();
-        found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        let found = query::addresses_named(&world, name, client.parse().ok());
+        found.values().flatten().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(found("10.0.0.2", "both"), "10.0.0.3");
     assert_eq!(found("10.1.0.2", "both"), "10.1.0.3");
@@ -401,7 +402,11 @@ spec:
 fn explain_resolves_alias_shared_by_several_containers() {
     let mut world = world();
     for (name, runtime, ip) in [("a", Runtime::Docker, "10.0.0.2"), ("b", Runtime::Podman, "10.0.0.3")] {
-        let container = Some(Container { runtime, names: vec!["db".parse().unwrap()], awaits_labels: false });
+        let container = Some(Container {
+            names: vec!["db".parse().unwrap()],
+            awaits_labels: false,
+            ..Container::new(runtime)
+        });
         let key = key(name, "eth0");
         world.apply(Update::Attach(Attach { container, ..attach(&key, runtime, &[ip]) })).unwrap();
     }
@@ -511,27 +516,4 @@ fn podman_eth0_gets_default_route_and_ports_in_any_order() {
         assert!(metric(&other, "10.1.0.0/16").is_some(), "{order:?}");
         assert_eq!((first.endpoint.host_ports, other.endpoint.host_ports), (vec![port], vec![]), "{order:?}");
     }
-}
-
-#[test]
-fn first_free_host_port_in_range_is_chosen() {
-    let mut world = world();
-    let port = |number: u16| HostPort {
-        protocol: Protocol::Tcp,
-        port: Port::new(number).unwrap(),
-        address: None,
-        to: Port::new(80).unwrap(),
-    };
-    let last = Port::new(20_002).unwrap();
-    for (container, expected) in [("a", Some(20_000)), ("b", Some(20_001)), ("c", Some(20_002)), ("d", None)]
-    {
-        let free = world.workloads.free_host_port(&port(20_000), last);
-        assert_eq!(free.map(|free| free.port.get()), expected);
-        let Some(free) = free else { break };
-        let key = key(container, "eth0");
-        let wanted = Attach { host_ports: vec![free], ..attach(&key, Runtime::Podman, &[]) };
-        world.apply(Update::Attach(wanted)).unwrap();
-    }
-    let udp = HostPort { protocol: Protocol::Udp, ..port(20_000) };
-    assert_eq!(world.workloads.free_host_port(&udp, last), Some(udp));
 }

@@ -190,7 +190,11 @@ fn container(link: u32) -> Option<Container> {
         1 => Runtime::Podman,
         _ => return None,
     };
-    Some(Container { runtime, names: vec!["db".parse().unwrap()], awaits_labels: link.is_multiple_of(2) })
+    Some(Container {
+        names: vec!["db".parse().unwrap()],
+        awaits_labels: link.is_multiple_of(2),
+        ..Container::new(runtime)
+    })
 }
 
 /// Generates the details that Docker and podman report about a container after it was added.

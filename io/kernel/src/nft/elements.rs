@@ -51,6 +51,11 @@ fn encode_element(member: &ElementValue) -> Attributes {
         | ElementValue::NoMasquerade(from, to)
         | ElementValue::CrossNetwork(from, to) => ranges(from, to),
         ElementValue::EncryptedRange(range) => ranges(range, range),
+        ElementValue::Internal(address, range) => ranges(&Cidr::host(*address), range),
+        ElementValue::ExtraSource(link, mac, range) => {
+            let last = encode_key(&ElementValue::Source(link.clone(), *mac, range.last()));
+            key(&encode_key(member)).nested(NFTA_SET_ELEM_KEY_END, value(&last))
+        }
         ElementValue::Receiver(_, _, tag) => {
             key(&encode_key(member)).nested(NFTA_SET_ELEM_DATA, value(&tag.octets()))
         }
@@ -82,6 +87,11 @@ pub(super) fn decode_value(set: &str, element: &[u8]) -> Option<ElementValue> {
         "receivers_ipv6" => ElementValue::Receiver(link()?, Family::Ipv6, tag()?),
         "macs" => ElementValue::Mac(link()?, mac()?),
         "sources_ipv4" | "sources_ipv6" => ElementValue::Source(link()?, mac()?, address(key.get(24..)?)?),
+        "extra_ipv4" | "extra_ipv6" => {
+            let last = wire::find(wire::find(element, NFTA_SET_ELEM_KEY_END)?, NFTA_DATA_VALUE)?;
+            let range = Cidr::between(address(key.get(24..)?)?, address(last.get(24..)?)?)?;
+            ElementValue::ExtraSource(link()?, mac()?, range)
+        }
         "nodes_ipv4" | "nodes_ipv6" => ElementValue::Node(address(key)?),
         "local_ipv4" | "local_ipv6" => ElementValue::LocalPod(address(key)?),
         "tunnels" => ElementValue::Tunnel(protocol(key)?, port(key.get(4..)?)?),
@@ -124,6 +134,7 @@ fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
         "masquerade_ipv4" | "masquerade_ipv6" => ElementValue::Masquerade(from, to),
         "kept_ipv4" | "kept_ipv6" => ElementValue::NoMasquerade(from, to),
         "across_ipv4" | "across_ipv6" => ElementValue::CrossNetwork(from, to),
+        "internal_ipv4" | "internal_ipv6" if from.size() == 1 => ElementValue::Internal(from.first(), to),
         "pods_ipv4" | "pods_ipv6" if from == to => ElementValue::EncryptedRange(from),
         _ => return None,
     })
@@ -160,6 +171,10 @@ fn encode_key(member: &ElementValue) -> Vec<u8> {
         ElementValue::Receiver(link, ..) => padded(link.as_str(), 16),
         ElementValue::EncryptedRange(range) => octets(range.first()).repeat(2),
         // This is only the start key. `encode_element` adds the end key of a range.
+        ElementValue::ExtraSource(link, mac, range) => {
+            encode_key(&ElementValue::Source(link.clone(), *mac, range.first()))
+        }
+        ElementValue::Internal(address, range) => [octets(*address), octets(range.first())].concat(),
         ElementValue::Masquerade(from, to)
         | ElementValue::NoMasquerade(from, to)
         | ElementValue::CrossNetwork(from, to) => [octets(from.first()), octets(to.first())].concat(),
@@ -246,6 +261,12 @@ mod tests {
             ElementValue::Port("tt0123456789ab".parse().unwrap()),
             ElementValue::Masquerade("10.1.0.0/16".parse().unwrap(), "0.0.0.0/0".parse().unwrap()),
             ElementValue::NoMasquerade("fd00:1::/48".parse().unwrap(), "fe80::/10".parse().unwrap()),
+            ElementValue::Internal("10.1.2.3".parse().unwrap(), "10.1.0.0/16".parse().unwrap()),
+            ElementValue::ExtraSource(
+                "tt0".parse().unwrap(),
+                "02:00:00:00:00:01".parse().unwrap(),
+                "fd00:8::/64".parse().unwrap(),
+            ),
             ElementValue::CrossNetwork("10.1.0.0/16".parse().unwrap(), "10.2.3.4/32".parse().unwrap()),
             host_port(None, "10.1.2.3:80"),
             host_port(Some("192.0.2.1"), "10.1.2.3:80"),

@@ -11,7 +11,7 @@ use tartan_model::Family;
 
 use super::socket::Batch;
 use super::uapi::*;
-use crate::wire::Attributes;
+use crate::wire::{Attributes, octets};
 
 /// How long an element of a counter set is kept after the last packet that matched it: one day.
 const COUNTER_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
@@ -228,6 +228,13 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         Statement::Masquerade(ports) => masquerade(*ports),
         Statement::ToThisHost => vec![destination_type(), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())],
         Statement::Redirect(family, map, fields) => dnat(*family, map, fields),
+        Statement::RedirectTo(address) => {
+            vec![
+                immediate(NFT_REG32_00, &octets(*address)),
+                expression("nat", dnat_to_register(Family::of(*address))),
+            ]
+        }
+        Statement::SetPort(field, port) => set_port(*field, *port),
         Statement::Jump(chain) => vec![verdict(NFT_JUMP, Some(chain))],
         Statement::Goto(chain) => vec![verdict(NFT_GOTO, Some(chain))],
         Statement::Accept => vec![verdict(NF_ACCEPT, None)],
@@ -354,18 +361,34 @@ fn address_type(flags: u32) -> Attributes {
 /// Looks up the fields in a map, and DNATs the connection to the address and port found there.
 fn dnat(family: Family, map: &str, fields: &[Field]) -> Vec<Attributes> {
     // The port is in the register after the address, which takes one register for IPv4 and four for IPv6.
-    let (number, registers) = match family {
-        Family::Ipv4 => (NFPROTO_IPV4, 1),
-        Family::Ipv6 => (NFPROTO_IPV6, 4),
-    };
-    let data =
-        Attributes::default().number(NFTA_NAT_TYPE, NFT_NAT_DNAT).number(NFTA_NAT_FAMILY, number.into());
-    let data = data
-        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
-        .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
+    let registers = u32::from(family.bits()) / 32;
+    let data = dnat_to_register(family).number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + registers);
     let mut all = lookup_fields(map, fields, |lookup| lookup.number(NFTA_LOOKUP_DREG, NFT_REG32_00));
     all.push(expression("nat", data));
     all
+}
+
+/// Returns the attributes of a DNAT to the address in the first register.
+fn dnat_to_register(family: Family) -> Attributes {
+    let number = match family {
+        Family::Ipv4 => NFPROTO_IPV4,
+        Family::Ipv6 => NFPROTO_IPV6,
+    };
+    let data =
+        Attributes::default().number(NFTA_NAT_TYPE, NFT_NAT_DNAT).number(NFTA_NAT_FAMILY, number.into());
+    data.number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
+}
+
+/// Overwrites a port. The flag makes the kernel find and update the checksum of TCP or UDP (net/netfilter/nft_payload.c,
+/// `nft_payload_l4csum_update`).
+fn set_port(field: Field, port: u16) -> Vec<Attributes> {
+    let data = Attributes::default()
+        .number(NFTA_PAYLOAD_SREG, NFT_REG32_00)
+        .number(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_TRANSPORT_HEADER)
+        .number(NFTA_PAYLOAD_OFFSET, if field == Field::SourcePort { 0 } else { 2 })
+        .number(NFTA_PAYLOAD_LEN, 2)
+        .number(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
+    vec![immediate(NFT_REG32_00, &port.to_be_bytes()), expression("payload", data)]
 }
 
 fn count(set: &str) -> Attributes {
@@ -479,6 +502,7 @@ fn source_of(field: Field) -> FieldSource {
         Field::IcmpType => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 0, 1),
         Field::NdTarget => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8, 16),
         Field::Vni => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 12, 3),
+        Field::UdpPayload(offset) => payload(NFT_PAYLOAD_TRANSPORT_HEADER, 8 + u32::from(offset), 8),
         Field::WasDecrypted => FieldSource::Meta { key: NFT_META_SECPATH, length: 1 },
         Field::WillBeEncrypted => FieldSource::Route { key: NFT_RT_XFRM, length: 1 },
     }

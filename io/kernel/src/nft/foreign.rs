@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use tartan_dataplane::policy;
-use tartan_dataplane::{ForeignChain, ForeignRule, TABLE, Test, Verdict};
+use tartan_dataplane::{ForeignChain, ForeignRule, TABLE, Test, Verdict, name_server};
 use tartan_model::{Cidr, Family};
 
 use super::docker;
@@ -99,7 +99,7 @@ fn number(value: &[u8]) -> Option<u32> {
 
 fn chain(family: &'static str, body: &[u8]) -> Option<ForeignChain> {
     let (table, name) = (text(body, NFTA_CHAIN_TABLE)?, text(body, NFTA_CHAIN_NAME)?);
-    if table == TABLE || table == policy::TABLE {
+    if [TABLE, policy::TABLE, name_server::TABLE].contains(&table.as_str()) {
         return None;
     }
     // Only base chains on the forward hook are entry points; NAT chains drop nothing on their own. In bridge tables the

@@ -234,6 +234,11 @@ pub(crate) const NFTA_PAYLOAD_DREG: u16 = 1;
 pub(crate) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(crate) const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub(crate) const NFTA_PAYLOAD_LEN: u16 = 4;
+pub(crate) const NFTA_PAYLOAD_SREG: u16 = 5;
+pub(crate) const NFTA_PAYLOAD_CSUM_FLAGS: u16 = 8;
+
+// enum nft_payload_csum_flags
+pub(crate) const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 
 // enum nft_meta_keys
 pub(crate) const NFT_META_LEN: u32 = 0;

@@ -7,6 +7,7 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod habits;
 mod installed;
 mod runtimes;
 

@@ -51,8 +51,7 @@ fn compose() {
     n1.run("cd /root; docker-compose -p app down -t 0");
     assert_settled(&site);
     // Without an agent a network is of no use, also one that a person made. The agent would replace this one.
-    n1.run("docker network rm tartan");
-    n1.run("docker network create -d tartan --ipam-driver tartan --subnet 10.244.0.0/16 tartan");
+    n1.run("docker network rm tartan; docker network create -d tartan --ipam-driver tartan --subnet 10.244.0.0/16 tartan");
     restart_docker(n1, "TERM");
     n1.wait_for("tartan status -o json | grep DockerNetworkDiffers");
     n1.run("tartan uninstall --yes");

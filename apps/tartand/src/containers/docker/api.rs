@@ -31,6 +31,10 @@ pub(in crate::containers) struct Docker {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Network {
+    #[serde(default)]
+    pub(super) id: String,
+    #[serde(rename = "Internal", default)]
+    pub(super) is_internal: bool,
     pub(super) name: String,
     pub(super) driver: String,
     #[serde(rename = "IPAM")]
@@ -132,14 +136,8 @@ impl Docker {
 
     /// Our networks, each with its endpoints.
     pub(super) fn networks(&self) -> Result<Vec<Network>, EngineError> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "PascalCase")]
-        struct Listed {
-            id: String,
-        }
-        let listed: Vec<Listed> = self.get(NETWORKS, TIME)?;
         let mut networks = Vec::new();
-        for Listed { id } in listed {
+        for Network { id, .. } in self.list_networks(TIME)? {
             match self.network(&id, TIME) {
                 // It was removed meanwhile, which Docker allows only while nothing is on it.
                 Err(EngineError::Refused { status: 404, .. }) => {}
@@ -147,6 +145,11 @@ impl Docker {
             }
         }
         Ok(networks)
+    }
+
+    /// Returns our networks without their endpoints. Docker answers this while it creates a network.
+    pub(super) fn list_networks(&self, time: Duration) -> Result<Vec<Network>, EngineError> {
+        self.get(NETWORKS, time)
     }
 
     /// The subnets of the bridge networks that were made with `--internal`.
@@ -216,10 +219,15 @@ impl Network {
 
     /// Whether both of its drivers are ours, and its subnets these pools.
     pub(super) fn has_pools(&self, pools: &[Cidr]) -> bool {
-        let subnets: Vec<Cidr> = self.subnets().filter_map(|subnet| subnet.parse().ok()).collect();
+        let subnets: Vec<Cidr> = self.ranges().collect();
         [&self.driver, &self.ipam.driver].into_iter().all(|driver| driver == DRIVER)
             && subnets.len() == pools.len()
             && pools.iter().all(|pool| subnets.contains(pool))
+    }
+
+    /// Returns its subnets.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = Cidr> {
+        self.subnets().filter_map(|subnet| subnet.parse().ok())
     }
 
     /// Its subnets as Docker writes them.

@@ -5,37 +5,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
-use std::thread::sleep;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tartan_api::cni::{Add, Added};
-use tartan_api::container::{network_command, option_labels, pod_named, valid_labels};
+use tartan_api::cni::{Add, Added, AddedRoute};
+use tartan_api::container::{InterfaceOptions, NAME_SERVERS, network_command, pod_named, valid_labels};
 use tartan_api::docker::{
-    CONTENT_TYPE, CreateEndpoint, CreateNetwork, CreatedEndpoint, DRIVER, DeleteEndpoint, GivenAddress,
-    GivenPool, Join, Joined, PortBinding, PortRange, Refusal, RequestAddress, RequestPool, constant,
-    interface_name,
+    CONTENT_TYPE, CreateEndpoint, CreateNetwork, CreatedEndpoint, DRIVER, DeleteEndpoint, DeleteNetwork,
+    EndpointOptions, GivenAddress, GivenPool, Join, Joined, PortBinding, PortRange, ProgramConnectivity,
+    Refusal, RequestAddress, RequestPool, constant, interface_name,
 };
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::Reservation;
 use tartan_http::{Handler, Reply};
 use tartan_model::{
-    AddressError, AttachmentKey, Bandwidth, Cidr, Container, ContainerId, HostPort, MAX_HOST_PORTS, Mac,
+    AddressError, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, MAX_HOST_PORTS, Mac,
     NetworkName, PodName, Runtime,
 };
 use tracing::{debug, info};
 
 use super::api::Docker;
-use super::{delete, ports};
-use crate::event::{Event, Inbox};
+use super::records::NetworkRecord;
+use super::{Shared, left, network, ports};
+use crate::event::Event;
 use crate::kernel::Needs;
-use crate::metrics::Metrics;
 use crate::node::random;
 use crate::pods::PodRequest;
-use crate::query::View;
-use crate::reply::{failure, kernel_failure};
+use crate::query::{RuntimeInterface, View};
+use crate::reply::{error_chain, failure, kernel_failure};
 
 /// How long a call may take in all.
 const PATIENCE: Duration = Duration::from_secs(12);
@@ -43,8 +42,8 @@ const PATIENCE: Duration = Duration::from_secs(12);
 const IDENTIFICATION: Duration = Duration::from_secs(1);
 /// How long after its creation an endpoint is joined at the latest. dockerd does both in one go.
 const JOINED: Duration = Duration::from_secs(600);
-/// How often to look whether another call has chosen its ports.
-const LOOK: Duration = Duration::from_millis(5);
+/// How long Docker may take to list its networks.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The options whose keys begin like this are dockerd's own.
 const DOCKERS: &str = "com.docker.";
 
@@ -54,24 +53,21 @@ pub(in crate::containers) struct Driver {
     netns: OwnedFd,
     /// None: Docker is not asked for names and labels.
     docker: Option<Docker>,
-    inbox: Inbox,
-    metrics: Arc<Metrics>,
-    /// Tells the watcher that dockerd runs.
-    has_joined: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     /// By their ids: only `CreateEndpoint` has the options, and only `Join` begins the interface.
     endpoints: Mutex<BTreeMap<String, Endpoint>>,
-    /// Held from the choice of free ports until they are taken.
-    choosing: Mutex<()>,
 }
 
-/// An endpoint between its creation and its container.
+/// An endpoint that was created recently.
+#[derive(Clone)]
 struct Endpoint {
     created: Instant,
     ips: Vec<IpAddr>,
     mac: Mac,
-    ports: Vec<PortRange>,
-    /// From its options.
-    labels: BTreeMap<String, String>,
+    options: InterfaceOptions,
+    /// True if Docker passed ports. It passes none if another network of the container has published them.
+    has_ports: bool,
+    is_joined: bool,
 }
 
 impl Handler for Driver {
@@ -98,22 +94,8 @@ impl Handler for Driver {
 }
 
 impl Driver {
-    pub(in crate::containers) fn new(
-        netns: OwnedFd,
-        docker: Option<Docker>,
-        inbox: Inbox,
-        metrics: Arc<Metrics>,
-        has_joined: Arc<AtomicBool>,
-    ) -> Driver {
-        Driver {
-            netns,
-            docker,
-            inbox,
-            metrics,
-            has_joined,
-            endpoints: Mutex::default(),
-            choosing: Mutex::default(),
-        }
+    pub(in crate::containers) fn new(netns: OwnedFd, docker: Option<Docker>, shared: Arc<Shared>) -> Driver {
+        Driver { netns, docker, shared, endpoints: Mutex::default() }
     }
 
     fn serve(&self, method: &str, body: &[u8], until: Instant) -> Option<Result<Value, Failure>> {
@@ -123,6 +105,15 @@ impl Driver {
             "NetworkDriver.CreateNetwork" => read(body).and_then(|asked| self.create_network(&asked, until)),
             "NetworkDriver.CreateEndpoint" => read(body).and_then(|asked| self.create_endpoint(asked)),
             "NetworkDriver.Join" => read(body).and_then(|asked| self.join(&asked, until)),
+            "NetworkDriver.ProgramExternalConnectivity" => {
+                read(body).and_then(|asked| self.publish(&asked, until))
+            }
+            "NetworkDriver.RevokeExternalConnectivity" => {
+                read(body).and_then(|asked| self.unpublish(&asked, until))
+            }
+            "NetworkDriver.DeleteNetwork" => {
+                read(body).and_then(|asked: DeleteNetwork| self.record(&asked.network_id, None))
+            }
             "NetworkDriver.DeleteEndpoint" => read(body).and_then(|asked| self.delete(&asked, until)),
             _ => return None,
         })
@@ -138,7 +129,7 @@ impl Driver {
             return Err(invalid("tartan takes no --ip-range: each host has its own part of the pool"));
         }
         if asked.pool.is_empty() {
-            return Err(invalid(format!("name the network's pool: {}", self.advice(until)?)));
+            return Err(invalid(format!("the network needs a --subnet; {}", self.advice(until)?)));
         }
         let pool: Cidr = asked.pool.parse().map_err(|error: AddressError| invalid(error.to_string()))?;
         self.ask(until, move |view| view.check_subnet(&pool))??;
@@ -152,17 +143,14 @@ impl Driver {
         }
         let wanted = Reservation { pool: asked.pool, address: asked.address };
         let make = |reply| Event::Pod(PodRequest::Reserve { wanted, reply });
-        let address = self.inbox.request(left(until), make)?;
+        let address = self.shared.inbox.request(left(until), make)?;
         Ok(json!(GivenAddress { address }))
     }
 
-    /// Only checks: everything else is in the address pools.
+    /// Checks the network and records its options. Everything else is in the address pools.
     fn create_network(&self, asked: &CreateNetwork, until: Instant) -> Result<Value, Failure> {
         if let Some(key) = asked.options.driver.keys().next() {
             return Err(invalid(format!("{DRIVER} takes no -o {key}")));
-        }
-        if asked.options.is_internal {
-            return Err(invalid("--internal is not served: deny egress by a NetworkPolicy"));
         }
         let pools = asked.ipv4_data.iter().chain(&asked.ipv6_data);
         if pools.clone().any(|pool| pool.address_space != DRIVER) {
@@ -175,24 +163,52 @@ impl Driver {
         let networks = move |view: &View<'_>| -> BTreeSet<Option<NetworkName>> {
             pools.iter().map(|address| network_of(view, *address)).collect()
         };
-        if self.ask(until, networks)?.len() > 1 {
+        let networks = self.ask(until, networks)?;
+        if networks.len() > 1 {
             return Err(invalid("the subnets are of different ClusterNetworks; name those of one"));
         }
+        if let Some(Some(network)) = networks.first() {
+            self.check_unused(network, until)?;
+        }
+        let record = NetworkRecord { internal: asked.options.is_internal, always_offers_gateway: true };
+        self.record(&asked.network_id, Some(record))
+    }
+
+    /// Refuses a second Docker network of one ClusterNetwork: the two would look isolated without being so. The network `tartan`
+    /// is exempt, so that it comes back on a host where an earlier release accepted a second one.
+    fn check_unused(&self, wanted: &NetworkName, until: Instant) -> Result<(), Failure> {
+        let docker = self.docker.as_ref().filter(|_| !self.shared.is_making_network.load(Ordering::Relaxed));
+        let Some(docker) = docker else { return Ok(()) };
+        let pools = self.ask(until, |view| view.pools())?;
+        let networks = docker.list_networks(LIST_TIMEOUT.min(left(until))).map_err(|error| {
+            let message =
+                format!("cannot check that no other network has this subnet: {}", error_chain(&error));
+            failure(FailureCode::TryAgain, message)
+        })?;
+        match networks.iter().find(|other| network::cluster_network(other, &pools) == Some(wanted)) {
+            Some(other) => Err(invalid(format!(
+                "the network {} already uses the ClusterNetwork {wanted}, so the two would not be isolated; {}",
+                other.name,
+                network::SEPARATE
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn record(&self, network: &str, record: Option<NetworkRecord>) -> Result<Value, Failure> {
+        self.shared
+            .records
+            .set(network, record)
+            .map_err(|error| failure(FailureCode::TryAgain, error.to_string()))?;
         Ok(json!({}))
     }
 
     fn create_endpoint(&self, asked: CreateEndpoint) -> Result<Value, Failure> {
-        let CreateEndpoint { endpoint_id, interface, options } = asked;
+        let CreateEndpoint { network_id, endpoint_id, interface, options } = asked;
         let ips = [interface.address, interface.address_ipv6].into_iter().flatten();
-        let labels = option_labels(options.texts()).map_err(|error| invalid(error.to_string()))?;
-        let ports = options.ports.iter().map(PortBinding::range).collect::<Option<Vec<PortRange>>>();
-        let ports = ports.ok_or_else(|| invalid("only ports of TCP, UDP and SCTP can be published"))?;
-        if ports.len() > MAX_HOST_PORTS {
-            return Err(invalid(format!("at most {MAX_HOST_PORTS} ports can be published")));
-        }
-        if let Some(port) = published_twice(&ports) {
-            return Err(invalid(format!("{port} is published twice; remove one")));
-        }
+        let has_ports = !port_ranges(&options)?.is_empty();
+        let options = InterfaceOptions::parse(options.texts(), self.shared.records.get(&network_id).internal);
+        let options = options.map_err(|error| invalid(error.to_string()))?;
         if let Some(mac) = interface.mac_address.filter(|mac| !mac.is_unicast()) {
             return Err(invalid(format!("no interface can have the MAC address {mac}; name another one")));
         }
@@ -200,14 +216,16 @@ impl Driver {
         let (created, ips) = (Instant::now(), ips.map(|ip| ip.address()).collect());
         let mut endpoints = self.endpoints();
         endpoints.retain(|_, endpoint| endpoint.created.elapsed() < JOINED);
-        endpoints.insert(endpoint_id, Endpoint { created, ips, mac, ports, labels });
+        endpoints.insert(endpoint_id, Endpoint { created, ips, mac, options, has_ports, is_joined: false });
         Ok(json!(CreatedEndpoint::new(interface.mac_address.is_none().then_some(mac))))
     }
 
     /// Makes the interface in the node's own network namespace: dockerd moves it into the container's, which it makes later.
     fn join(&self, asked: &Join, until: Instant) -> Result<Value, Failure> {
-        self.has_joined.store(true, Ordering::Relaxed);
-        let endpoint = self.endpoints().remove(&asked.endpoint_id);
+        self.shared.has_joined.store(true, Ordering::Relaxed);
+        let endpoint = self.endpoints().get_mut(&asked.endpoint_id).and_then(|endpoint| {
+            (!std::mem::replace(&mut endpoint.is_joined, true)).then(|| endpoint.clone())
+        });
         let endpoint = endpoint.ok_or_else(|| {
             invalid("the agent was restarted while this container was started: start it again")
         })?;
@@ -221,12 +239,22 @@ impl Driver {
         let (pod, mut labels) =
             identity.map_or_else(made_up, Ok).map_err(|error| invalid(error.to_string()))?;
         // Those of the options win.
-        labels.extend(endpoint.labels);
-        let has_choice = endpoint.ports.iter().any(PortRange::is_open);
-        let _turn = has_choice.then(|| self.turn(until)).transpose()?;
-        let (container, ip) = (key.container.clone(), endpoint.ips.first().copied());
-        let (network, host_ports) =
-            self.ask(until, move |view| choose(view, &container, ip, &endpoint.ports))??;
+        labels.extend(endpoint.options.labels);
+        let ip = endpoint.ips.first().copied();
+        let (network, mut siblings) = self.ask(until, move |view| {
+            (ip.and_then(|ip| network_of(view, ip)), view.interfaces_of(Runtime::Docker))
+        })?;
+        siblings.retain(|other| other.key.container == key.container);
+        let network = network.ok_or_else(|| {
+            invalid("the network's pool is no ClusterNetwork's any more; make Docker's network again")
+        })?;
+        let record = self.shared.records.get(&asked.network_id);
+        let container = Container {
+            awaits_labels,
+            is_internal: record.internal,
+            extra_addresses: endpoint.options.extra_addresses,
+            ..Container::new(Runtime::Docker)
+        };
         let add = Add {
             key,
             pod,
@@ -237,12 +265,58 @@ impl Driver {
             ips: endpoint.ips,
             mac: Some(endpoint.mac),
             uid: None,
-            host_ports,
+            host_ports: Vec::new(),
             bandwidth: Bandwidth::default(),
-            container: Some(Container { runtime: Runtime::Docker, names: Vec::new(), awaits_labels }),
+            container: Some(container),
         };
-        let added = self.metrics.measure("add", || self.add(add, until))?;
-        Ok(json!(Joined::new(interface, &added)))
+        let added = self.shared.metrics.measure("add", || self.add(add, until))?;
+        Ok(json!(Joined::new(interface, &added.ips, &routes_for_docker(&added, record, &siblings))))
+    }
+
+    /// Publishes a container's ports on the interface that has become its gateway.
+    ///
+    /// Docker 28 chooses a gateway for each address family, but says so only if the interface is that of IPv4 alone. It is that of
+    /// IPv6 alone if it has the ports already and is asked again, or if another network of the container has them for IPv4.
+    fn publish(&self, asked: &ProgramConnectivity, until: Instant) -> Result<Value, Failure> {
+        let ranges = port_ranges(&asked.options)?;
+        if ranges.is_empty() {
+            return Ok(json!({}));
+        }
+        let interface = self.interface(&asked.endpoint_id, until)?;
+        let interface =
+            interface.ok_or_else(|| invalid("the container has no interface any more; start it again"))?;
+        let publish = |family: Option<Family>| {
+            let ranges = family.map_or_else(|| ranges.clone(), |family| ports::of_family(&ranges, family));
+            self.shared.ports.publish(&interface, &ranges, until)
+        };
+        let has_both = interface.has_ipv6 && interface.host_ports.iter().any(|port| port.address.is_none());
+        let is_second = self.endpoints().get(&asked.endpoint_id).is_some_and(|endpoint| !endpoint.has_ports);
+        match (asked.options.is_ipv4_only, has_both) {
+            (true, _) => publish(Some(Family::Ipv4)),
+            (false, true) => publish(Some(Family::Ipv6)),
+            (false, false) if is_second && interface.has_ipv6 => {
+                publish(None).or_else(|_| publish(Some(Family::Ipv6)))
+            }
+            (false, false) => publish(None),
+        }?;
+        Ok(json!({}))
+    }
+
+    /// Releases a container's ports, because Docker is about to give them to another network or to stop the container.
+    fn unpublish(&self, asked: &DeleteEndpoint, until: Instant) -> Result<Value, Failure> {
+        if let Some(interface) =
+            self.interface(&asked.endpoint_id, until)?.filter(|it| !it.host_ports.is_empty())
+        {
+            self.shared.ports.publish(&interface, &[], until)?;
+        }
+        Ok(json!({}))
+    }
+
+    /// Finds the interface of an endpoint by its name, because Docker does not name the container.
+    fn interface(&self, endpoint_id: &str, until: Instant) -> Result<Option<RuntimeInterface>, Failure> {
+        let name = interface_name(endpoint_id);
+        let interfaces = self.ask(until, |view| view.interfaces_of(Runtime::Docker))?;
+        Ok(interfaces.into_iter().find(|interface| Some(&interface.key.interface) == name.as_ref()))
     }
 
     /// The pod that an endpoint is for, and its labels. None if Docker does not say in time: the watcher learns it later.
@@ -263,29 +337,31 @@ impl Driver {
             Box::new(move || has_given_up.load(Ordering::Relaxed))
         };
         let make = |reply| Event::Pod(PodRequest::Add { add, netns: Some(netns), is_abandoned, reply });
-        let added = self.inbox.request(left(until), make);
+        let added = self.shared.inbox.request(left(until), make);
         // After an answer nobody asks any more.
         has_given_up.store(true, Ordering::Relaxed);
         added
     }
 
-    /// dockerd has moved the interface back by now. Its container is not told, so it is known by its name.
+    /// dockerd has moved the interface back by now.
     fn delete(&self, asked: &DeleteEndpoint, until: Instant) -> Result<Value, Failure> {
         self.endpoints().remove(&asked.endpoint_id);
-        let name = interface_name(&asked.endpoint_id);
-        let interfaces = self.ask(until, |view| view.interfaces_of(Runtime::Docker))?;
-        let mut keys = interfaces.into_iter().map(|interface| interface.key);
-        if let Some(key) = keys.find(|key| Some(&key.interface) == name.as_ref()) {
-            delete(&self.inbox, &self.metrics, key, left(until))?;
+        if let Some(interface) = self.interface(&asked.endpoint_id, until)? {
+            self.shared.delete(interface.key, until)?;
         }
         Ok(json!({}))
     }
 
-    /// The command that makes a network of the cluster's pools.
+    /// Returns the next step for a user who has not named a pool of a ClusterNetwork.
     fn advice(&self, until: Instant) -> Result<String, Failure> {
         Ok(match self.ask(until, |view| view.docker_subnets())?.as_slice() {
-            [] => "there is none of IPv4 yet: tartan init".into(),
-            pools => network_command(pools),
+            [] => "there is no ClusterNetwork with an IPv4 pool yet: tartan init".into(),
+            pools => format!(
+                "use the network {}, which the agent creates ({}), or {}",
+                network::NAME,
+                network_command(network::NAME, pools),
+                network::SEPARATE
+            ),
         })
     }
 
@@ -294,40 +370,43 @@ impl Driver {
         until: Instant,
         answer: impl FnOnce(&View<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        self.inbox.ask(Needs::NOTHING, left(until), answer)
+        self.shared.inbox.ask(Needs::NOTHING, left(until), answer)
     }
 
     fn endpoints(&self) -> MutexGuard<'_, BTreeMap<String, Endpoint>> {
         self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    /// Waits until no other call chooses ports.
-    fn turn(&self, until: Instant) -> Result<MutexGuard<'_, ()>, Failure> {
-        loop {
-            match self.choosing.try_lock() {
-                Ok(turn) => return Ok(turn),
-                Err(TryLockError::Poisoned(turn)) => return Ok(turn.into_inner()),
-                Err(TryLockError::WouldBlock) if Instant::now() < until => sleep(LOOK),
-                Err(TryLockError::WouldBlock) => {
-                    let message = "other containers are still being given ports; start it again";
-                    return Err(failure(FailureCode::TryAgain, message));
-                }
-            }
-        }
-    }
 }
 
-/// The ClusterNetwork that a container's address is of, and the node's ports that lead to the container.
-fn choose(
-    view: &View<'_>,
-    container: &ContainerId,
-    ip: Option<IpAddr>,
-    ranges: &[PortRange],
-) -> Result<(NetworkName, Vec<HostPort>), Failure> {
-    let network = ip.and_then(|ip| network_of(view, ip)).ok_or_else(|| {
-        invalid("the network's pool is no ClusterNetwork's any more; make Docker's network again")
-    })?;
-    Ok((network, ports::choose(view, container, ranges)?))
+/// Returns the routes that dockerd creates in the container. It fails if one of them exists already, so the agent adds the others
+/// once the container runs.
+fn routes_for_docker(added: &Added, record: NetworkRecord, siblings: &[RuntimeInterface]) -> Vec<AddedRoute> {
+    let is_wanted = |route: &&AddedRoute| {
+        let has_gateway = siblings.iter().any(|other| other.default_routes.contains(&route.dst.family()));
+        if NAME_SERVERS.map(Cidr::host).contains(&route.dst) {
+            siblings.is_empty()
+                || route.dst.family() == Family::Ipv6 && !siblings.iter().any(|other| other.has_ipv6)
+        } else if record.always_offers_gateway || route.dst.first().is_multicast() {
+            true
+        } else {
+            // Networks of an earlier release may share a pool, and dockerd refuses an address that one of the routes covers.
+            (route.dst.length() == 0) != has_gateway
+        }
+    };
+    added.routes.iter().filter(is_wanted).cloned().collect()
+}
+
+/// Returns the ports that a container publishes.
+fn port_ranges(options: &EndpointOptions) -> Result<Vec<PortRange>, Failure> {
+    let ports = options.ports.iter().map(PortBinding::range).collect::<Option<Vec<PortRange>>>();
+    let ports = ports.ok_or_else(|| invalid("only ports of TCP, UDP and SCTP can be published"))?;
+    if ports.len() > MAX_HOST_PORTS {
+        return Err(invalid(format!("at most {MAX_HOST_PORTS} ports can be published")));
+    }
+    match published_twice(&ports) {
+        Some(port) => Err(invalid(format!("{port} is published twice; remove one"))),
+        None => Ok(ports),
+    }
 }
 
 /// The ClusterNetwork that has an address in its pools.
@@ -350,10 +429,6 @@ fn random_mac() -> Result<Mac, Failure> {
     let mut seed = [0; 6];
     random(&mut seed).map_err(|error| failure(FailureCode::TryAgain, format!("{error:#}")))?;
     Ok(Mac::local(seed))
-}
-
-fn left(until: Instant) -> Duration {
-    until.saturating_duration_since(Instant::now())
 }
 
 fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {

@@ -1,15 +1,17 @@
-//! Docker's network `tartan`, which the agent makes on each host.
+//! Docker's networks of Tartan's driver: the network `tartan`, which the agent makes on each host, and checks of the others.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use tartan_api::docker::DRIVER;
 use tartan_containers::EngineError;
-use tartan_model::{Cidr, Family};
+use tartan_model::{Cidr, Family, Names, NetworkName};
 use tracing::info;
 
 use super::api::{Docker, Network, TIME};
 
 /// The network's name, by which `docker run --network tartan` finds it.
-const NAME: &str = "tartan";
+pub(super) const NAME: &str = "tartan";
 
 /// Makes the network `tartan` unless there is one, or `may_make` is false. `ours` are the networks of our driver. Returns why
 /// there is none of the cluster's pools.
@@ -55,4 +57,33 @@ pub(super) fn ensure(
         }
     }
     Ok(None)
+}
+
+/// The advice for a user who wants Docker networks that are isolated from each other.
+pub(super) const SEPARATE: &str =
+    "give each network its own subnet: `tartan network create NAME` prints the command";
+
+/// Returns the ClusterNetwork that a Docker network attaches containers to. `pools` has the pools of all ClusterNetworks.
+pub(super) fn cluster_network<'a>(
+    network: &Network,
+    pools: &'a BTreeMap<Cidr, NetworkName>,
+) -> Option<&'a NetworkName> {
+    network.ranges().find_map(|range| pools.get(&range))
+}
+
+/// Returns a warning for each ClusterNetwork that several Docker networks attach containers to.
+pub(super) fn not_isolated(networks: &[Network], pools: &BTreeMap<Cidr, NetworkName>) -> Vec<String> {
+    let mut groups: BTreeMap<&NetworkName, BTreeSet<&str>> = BTreeMap::new();
+    for network in networks {
+        if let Some(name) = cluster_network(network, pools) {
+            groups.entry(name).or_default().insert(&network.name);
+        }
+    }
+    let warning = |(shared, names): (&NetworkName, BTreeSet<&str>)| {
+        format!(
+            "Docker's networks {} are not isolated from each other, because all are the ClusterNetwork {shared}; {SEPARATE}",
+            Names::of(names)
+        )
+    };
+    groups.into_iter().filter(|(_, names)| names.len() > 1).map(warning).collect()
 }

@@ -1,108 +1,208 @@
-//! Which ports of the node lead to a container.
+//! Publishes the ports of Docker's containers. They belong to the network that Docker has chosen as the container's gateway, and
+//! Docker moves them whenever its choice changes.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, TryLockError};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use tartan_api::docker::PortRange;
 use tartan_api::rpc::{Failure, FailureCode};
-use tartan_model::{ContainerId, HostPort, Protocol};
+use tartan_decide::Phase;
+use tartan_model::{AttachmentKey, Cidr, Family, HostPort, PodName, Port, Runtime};
 
-use crate::query::View;
+use super::held_ports::HeldPorts;
+use super::left;
+use crate::event::{Event, Inbox};
+use crate::kernel::Needs;
+use crate::pods::{PodRequest, RuntimeReport};
+use crate::query::{RuntimeInterface, View};
 use crate::reply::failure;
 
-/// Chooses a port for each of these ranges: the first that leads to no pod yet, and that no program of the node has. The one that
-/// publishes them takes them before another one chooses.
-pub(super) fn choose(
-    view: &View<'_>,
-    container: &ContainerId,
-    ranges: &[PortRange],
-) -> Result<Vec<HostPort>, Failure> {
-    let (open, fixed): (Vec<&PortRange>, Vec<&PortRange>) = ranges.iter().partition(|range| range.is_open());
-    let mut chosen: Vec<HostPort> = fixed.into_iter().map(|range| range.first).collect();
-    let endpoints = view.state.world().workloads.endpoints().map(|attached| &attached.endpoint);
-    let own = endpoints.filter(|endpoint| endpoint.key.container == *container);
-    let own: Vec<&HostPort> = own.flat_map(|endpoint| &endpoint.host_ports).collect();
-    let mut last_choice: Option<(&PortRange, HostPort)> = None;
-    for range in open {
-        // Ports lead to a container's first interface, and Docker asks for them with each.
-        if own.iter().any(|port| leads_there(range, port)) {
-            continue;
+/// How often to check whether another call has finished, or whether a port has become free.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait for an interface that is on its way out to release a port.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Chooses, holds and publishes ports, for one call at a time.
+pub(super) struct PortPublisher {
+    inbox: Inbox,
+    state: Mutex<State>,
+}
+
+struct State {
+    held: HeldPorts,
+    /// The conflicts that were last reported.
+    conflicts: Vec<String>,
+}
+
+/// A port that is forwarded to a pod of any runtime.
+struct Taken {
+    port: HostPort,
+    key: AttachmentKey,
+    pod: PodName,
+    is_leaving: bool,
+}
+
+impl PortPublisher {
+    pub(super) fn new(inbox: Inbox) -> PortPublisher {
+        PortPublisher { inbox, state: Mutex::new(State { held: HeldPorts::new(), conflicts: Vec::new() }) }
+    }
+
+    /// Replaces the published ports of an interface. From each range it gets the first free port.
+    pub(super) fn publish(
+        &self,
+        interface: &RuntimeInterface,
+        ranges: &[PortRange],
+        until: Instant,
+    ) -> Result<(), Failure> {
+        let give_up = until.min(Instant::now() + RELEASE_TIMEOUT);
+        loop {
+            let mut state = self.lock(until)?;
+            let mut taken = self.inbox.ask(Needs::NOTHING, left(until), taken_ports)?;
+            taken.retain(|taken| taken.key.container != interface.key.container);
+            let fixed = || ranges.iter().filter(|range| !range.is_open());
+            let holder = taken.iter().find(|taken| fixed().any(|range| range.first.overlaps(&taken.port)));
+            match holder {
+                // Docker gives up deleting an interface while no agent answers, and starts the container again.
+                Some(holder)
+                    if (holder.is_leaving || holder.pod == interface.pod) && Instant::now() < give_up =>
+                {
+                    drop(state);
+                    sleep(POLL_INTERVAL);
+                    continue;
+                }
+                Some(Taken { port, pod, .. }) => {
+                    return Err(invalid(format!(
+                        "{port} is already published by {pod}; choose another port"
+                    )));
+                }
+                None => {}
+            }
+            // The interface's previous ports may overlap with its new ones.
+            state.held.retain(&taken.iter().map(|taken| taken.port).collect());
+            let published = choose(ranges, &taken, &mut state.held).and_then(|ports| {
+                let key = interface.key.clone();
+                self.inbox.request(left(until), |reply| Event::Pod(PodRequest::Publish { key, ports, reply }))
+            });
+            return published.and(self.hold_published(&mut state, until));
         }
-        // What was taken for the range before is still taken.
-        let begin = last_choice.filter(|(before, _)| are_alike(before, range)).map(|(_, port)| port.port);
-        let first = HostPort { port: begin.unwrap_or(range.first.port), ..range.first };
-        let Some(port) = first_free(view, first, range, &chosen) else {
-            let (first, last) = (range.first.port, range.last);
-            let message = format!("ports {first} to {last} are all in use; publish others");
-            return Err(failure(FailureCode::Invalid, message));
+    }
+
+    /// Holds the ports that are published and no others, and reports those that another program has.
+    pub(super) fn refresh(&self, until: Instant) -> Result<(), Failure> {
+        self.hold_published(&mut *self.lock(until)?, until)
+    }
+
+    /// Closes all sockets, unless a call is using them.
+    pub(super) fn release(&self) {
+        if let Ok(mut state) = self.state.try_lock() {
+            state.held.retain(&BTreeSet::new());
+        }
+    }
+
+    fn hold_published(&self, state: &mut State, until: Instant) -> Result<(), Failure> {
+        let interfaces =
+            self.inbox.ask(Needs::NOTHING, left(until), |view| view.interfaces_of(Runtime::Docker))?;
+        state.held.retain(&interfaces.iter().flat_map(|interface| &interface.host_ports).copied().collect());
+        let mut conflicts = Vec::new();
+        for RuntimeInterface { pod, host_ports, .. } in &interfaces {
+            let in_use: Vec<&HostPort> =
+                host_ports.iter().filter(|port| state.held.hold(**port).is_err()).collect();
+            conflicts.extend(in_use.first().map(|port| {
+                format!(
+                    "{port} is published by {pod} and also bound by another program or container, so one of them gets no \
+                     traffic; stop that one, or choose another port"
+                )
+            }));
+        }
+        if state.conflicts != conflicts {
+            state.conflicts.clone_from(&conflicts);
+            self.inbox.put(Event::Pod(PodRequest::Report(RuntimeReport::PortConflicts(conflicts))));
+        }
+        Ok(())
+    }
+
+    fn lock(&self, until: Instant) -> Result<MutexGuard<'_, State>, Failure> {
+        loop {
+            match self.state.try_lock() {
+                Ok(state) => return Ok(state),
+                Err(TryLockError::Poisoned(state)) => return Ok(state.into_inner()),
+                Err(TryLockError::WouldBlock) if Instant::now() < until => sleep(POLL_INTERVAL),
+                Err(TryLockError::WouldBlock) => {
+                    let message = "other containers are still being given ports; start it again";
+                    return Err(failure(FailureCode::TryAgain, message));
+                }
+            }
+        }
+    }
+}
+
+fn taken_ports(view: &View<'_>) -> Vec<Taken> {
+    let mut taken = Vec::new();
+    for attached in view.state.world().workloads.endpoints() {
+        let (endpoint, is_leaving) = (&attached.endpoint, attached.phase == Phase::Leaving);
+        let of = |port: &HostPort| Taken {
+            port: *port,
+            key: endpoint.key.clone(),
+            pod: endpoint.pod.clone(),
+            is_leaving,
+        };
+        taken.extend(endpoint.host_ports.iter().map(of));
+    }
+    taken
+}
+
+/// Chooses and holds one port of each range. Fixed ports come first, so that no range takes one of them.
+fn choose(ranges: &[PortRange], taken: &[Taken], held: &mut HeldPorts) -> Result<Vec<HostPort>, Failure> {
+    let (open, fixed): (Vec<&PortRange>, Vec<&PortRange>) = ranges.iter().partition(|range| range.is_open());
+    let mut chosen: Vec<HostPort> = Vec::new();
+    for port in fixed.into_iter().map(|range| range.first) {
+        let in_use = |_| invalid(format!("{port} is already in use on this host; choose another port"));
+        held.hold(port).map_err(in_use)?;
+        chosen.push(port);
+    }
+    let mut last_choice: Option<(&PortRange, Port)> = None;
+    for range in open {
+        // The ports that were skipped for the previous range are still in use.
+        let begin = last_choice
+            .filter(|(before, _)| are_alike(before, range))
+            .map_or(range.first.port, |(_, port)| port);
+        let mut ports = (begin.get()..=range.last.get())
+            .filter_map(Port::new)
+            .map(|port| HostPort { port, ..range.first });
+        let is_free = |port: &HostPort| {
+            !taken.iter().map(|taken| &taken.port).chain(&chosen).any(|other| other.overlaps(port))
+                && held.hold(*port).is_ok()
+        };
+        let Some(port) = ports.find(is_free) else {
+            return Err(invalid(format!(
+                "ports {} to {} are all in use; publish others",
+                range.first.port, range.last
+            )));
         };
         chosen.push(port);
-        last_choice = Some((range, port));
+        last_choice = Some((range, port.port));
     }
     Ok(chosen)
 }
 
-fn first_free(
-    view: &View<'_>,
-    mut first: HostPort,
-    range: &PortRange,
-    chosen: &[HostPort],
-) -> Option<HostPort> {
-    while first.port <= range.last {
-        let port = view.free_host_port(&first, range.last)?;
-        if !chosen.iter().any(|other| other.overlaps(&port)) && !is_bound(&port) {
-            return Some(port);
-        }
-        first.port = port.port.checked_add(1)?;
-    }
-    None
-}
-
-/// Whether a program of the node has a port, as dockerd has those of containers on other networks. SCTP is left out: to ask for it
-/// loads a kernel module.
-fn is_bound(port: &HostPort) -> bool {
-    let all = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
-    let addresses = port.address.map_or_else(|| all.to_vec(), |address| vec![address]);
-    addresses.into_iter().any(|address| {
-        let address = (address, port.port.get());
-        let bound = match port.protocol {
-            Protocol::Tcp => TcpListener::bind(address).map(drop),
-            Protocol::Udp => UdpSocket::bind(address).map(drop),
-            Protocol::Sctp => Ok(()),
-        };
-        // Any other error, as of a family that the node lacks, tells nothing of the port.
-        bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-    })
-}
-
-/// Whether a port was chosen for this range, or one like it.
-fn leads_there(range: &PortRange, port: &HostPort) -> bool {
-    let HostPort { protocol, address, to, .. } = range.first;
-    (port.protocol, port.address, port.to) == (protocol, address, to)
-        && (range.first.port..=range.last).contains(&port.port)
-}
-
-/// Whether two ranges are of the same ports.
+/// Returns true if two ranges have the same ports of the node.
 fn are_alike(one: &PortRange, other: &PortRange) -> bool {
     HostPort { to: other.first.to, ..one.first } == other.first && one.last == other.last
 }
 
-#[cfg(test)]
-mod tests {
-    use tartan_model::Port;
+/// Returns the ranges, limited to the node's addresses of one family.
+pub(super) fn of_family(ranges: &[PortRange], family: Family) -> Vec<PortRange> {
+    let any: IpAddr = Cidr::everything(family).first();
+    let limit = |range: &PortRange| PortRange {
+        first: HostPort { address: range.first.address.or(Some(any)), ..range.first },
+        ..*range
+    };
+    ranges.iter().filter(|range| range.first.is_of(family)).map(limit).collect()
+}
 
-    use super::*;
-
-    #[test]
-    fn a_port_that_a_program_has_is_not_free() {
-        let is_bound = |protocol: Protocol, number: u16| {
-            let port = Port::new(number).unwrap();
-            let at = |address: Option<IpAddr>| is_bound(&HostPort { protocol, port, address, to: port });
-            [at(None), at(Some(Ipv4Addr::LOCALHOST.into()))]
-        };
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        assert_eq!(is_bound(Protocol::Tcp, listener.local_addr().unwrap().port()), [true, true]);
-        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        assert_eq!(is_bound(Protocol::Udp, socket.local_addr().unwrap().port()), [true, true]);
-    }
+fn invalid(message: String) -> Failure {
+    failure(FailureCode::Invalid, message)
 }

@@ -6,9 +6,9 @@ use std::convert::Infallible;
 use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -16,15 +16,15 @@ use serde_json::Value;
 use tartan_api::container::{valid_labels, valid_names};
 use tartan_containers::EngineError;
 use tartan_decide::Description;
-use tartan_model::{Cidr, IfName, Runtime};
-use tracing::{debug, info};
+use tartan_model::{Cidr, IfName, NetworkName, Runtime};
+use tracing::{debug, info, warn};
 
 use super::api::{Container, Docker, Network};
-use super::{delete, network};
+use super::records::NetworkRecord;
+use super::{DnsSetting, LOOP_TIMEOUT, Shared, network};
 use crate::containers::InternalSubnets;
-use crate::event::{Event, Inbox};
+use crate::event::Event;
 use crate::kernel::Needs;
-use crate::metrics::Metrics;
 use crate::pods::{DockerStatus, PodRequest, RuntimeReport};
 use crate::query::RuntimeInterface;
 use crate::reply::error_chain;
@@ -44,8 +44,8 @@ const REPEATED: u64 = 10_000_000_000;
 /// How often to compare without an event, and how soon after a failure.
 const INTERVAL: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(5);
-/// How long the event loop may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the network `tartan` stays away after it was removed. A script that replaces it has that much time.
+const RECREATE_DELAY: Duration = Duration::from_secs(2);
 /// The most stopped containers that are looked at each time.
 const MOST_STOPPED: usize = 256;
 
@@ -55,12 +55,9 @@ type Daemon = (i64, i64);
 /// Asks Docker for as long as the agent runs.
 pub(in crate::containers) struct Watcher {
     docker: Docker,
-    inbox: Inbox,
-    metrics: Arc<Metrics>,
-    /// dockerd has asked for an interface since this was last looked at.
-    has_joined: Arc<AtomicBool>,
-    /// Whether the network `tartan` is made where it is missing. Locked meanwhile.
-    makes_networks: Arc<Mutex<bool>>,
+    shared: Arc<Shared>,
+    /// `None` if the agent serves no names.
+    dns: Option<DnsSetting>,
     internal: InternalSubnets,
     /// Disconnected when the agent ends.
     ending: Receiver<Infallible>,
@@ -84,24 +81,21 @@ pub(in crate::containers) struct Watcher {
 struct Known {
     interfaces: Vec<RuntimeInterface>,
     pools: Vec<Cidr>,
+    all_pools: BTreeMap<Cidr, NetworkName>,
 }
 
 impl Watcher {
     pub(in crate::containers) fn new(
         docker: Docker,
-        inbox: Inbox,
-        metrics: Arc<Metrics>,
-        has_joined: Arc<AtomicBool>,
-        makes_networks: Arc<Mutex<bool>>,
+        shared: Arc<Shared>,
+        dns: Option<DnsSetting>,
         internal: InternalSubnets,
         ending: Receiver<Infallible>,
     ) -> Watcher {
         Watcher {
             docker,
-            inbox,
-            metrics,
-            has_joined,
-            makes_networks,
+            shared,
+            dns,
             internal,
             ending,
             last_daemon: None,
@@ -116,12 +110,12 @@ impl Watcher {
 
     pub(in crate::containers) fn run(mut self) {
         loop {
-            let is_called = self.has_joined.load(Ordering::Relaxed);
+            let is_called = self.shared.has_joined.load(Ordering::Relaxed);
             let daemon = self.daemon();
             if is_called || daemon.is_some_and(|daemon| self.is_another(daemon)) {
                 self.follow(daemon, is_called);
                 // Those calls came before the end of the events.
-                self.has_joined.store(false, Ordering::Relaxed);
+                self.shared.has_joined.store(false, Ordering::Relaxed);
             }
             if self.ends_within(LOOK) {
                 return;
@@ -185,6 +179,9 @@ impl Watcher {
                 Err(error) => debug!("Docker's internal networks stay as they were known: {error}"),
             }
         }
+        if event.is_some_and(is_about_network) {
+            self.next = self.next.min(now + RECREATE_DELAY);
+        }
         let is_full = now >= self.next || event.is_none() && self.has_first_pools();
         let is_due = is_full || self.again.is_some_and(|at| now >= at);
         if is_due || event.is_some_and(|event| self.is_news(event)) {
@@ -198,7 +195,8 @@ impl Watcher {
 
     /// Whether there are pools for a network by now.
     fn has_first_pools(&self) -> bool {
-        let has_pools = || self.inbox.ask(Needs::NOTHING, PATIENCE, |view| !view.docker_subnets().is_empty());
+        let has_pools =
+            || self.shared.inbox.ask(Needs::NOTHING, LOOP_TIMEOUT, |view| !view.docker_subnets().is_empty());
         self.awaits_pools && has_pools() == Ok(true)
     }
 
@@ -215,9 +213,10 @@ impl Watcher {
 
     fn compare(&mut self, is_full: bool) {
         // Before Docker is asked: what joins meanwhile cannot be taken for gone.
-        let known = self.inbox.ask(Needs::NOTHING, PATIENCE, |view| Known {
+        let known = self.shared.inbox.ask(Needs::NOTHING, LOOP_TIMEOUT, |view| Known {
             interfaces: view.interfaces_of(Runtime::Docker),
             pools: view.docker_subnets(),
+            all_pools: view.pools(),
         });
         let soon = Instant::now() + RETRY;
         let Ok(known) = known else {
@@ -250,10 +249,14 @@ impl Watcher {
             known.interfaces.iter().partition(|known| held.contains_key(&known.key.interface));
         for gone in gone {
             info!("Docker has no container {} any more; its interface is removed", gone.pod);
-            if let Err(failure) = delete(&self.inbox, &self.metrics, gone.key.clone(), PATIENCE) {
+            if let Err(failure) = self.shared.delete(gone.key.clone(), Instant::now() + LOOP_TIMEOUT) {
                 debug!("{failure}");
             }
         }
+        if let Err(failure) = self.shared.ports.refresh(Instant::now() + LOOP_TIMEOUT) {
+            debug!("{failure}");
+        }
+        self.restore_records(&networks);
         let network = self.look_at_network(&networks, &known.pools, is_full)?;
         let containers = self.docker.containers()?;
         let mut described = Ok(());
@@ -267,7 +270,19 @@ impl Watcher {
         }
         described?;
         let stayed_down = self.stayed_down(&networks, &containers, is_full)?;
-        Ok(DockerStatus { failure: None, network, stayed_down })
+        let shared_subnets = network::not_isolated(&networks, &known.all_pools);
+        let dns_remedy = self.dns.as_ref().and_then(DnsSetting::remedy);
+        Ok(DockerStatus { failure: None, network, shared_subnets, dns_remedy, stayed_down })
+    }
+
+    /// Records the internal networks that the agent does not know as such, because its state directory was lost.
+    fn restore_records(&self, networks: &[Network]) {
+        let record = NetworkRecord { internal: true, always_offers_gateway: true };
+        for network in networks.iter().filter(|network| network.is_internal) {
+            if let Err(error) = self.shared.records.set(&network.id, Some(record)) {
+                warn!("{error}");
+            }
+        }
     }
 
     /// Tells the event loop what it does not know of a container that runs: where its interface is, its labels, or its names.
@@ -286,7 +301,7 @@ impl Watcher {
             labels: valid_labels(details.labels()),
             names: valid_names(details.aliases(&interface.key.interface)),
         };
-        self.inbox.put(Event::Pod(PodRequest::Describe { key: interface.key.clone(), about }));
+        self.shared.inbox.put(Event::Pod(PodRequest::Describe { key: interface.key.clone(), about }));
         Ok(())
     }
 
@@ -320,8 +335,7 @@ impl Watcher {
         Ok(down)
     }
 
-    /// Makes the network `tartan` when Docker begins to answer, and when the cluster's pools change. One that somebody removes
-    /// stays away until then, unless it was not as it should be.
+    /// Creates the network `tartan` if it is missing, as after `docker network prune`. Returns what is wrong with it.
     fn look_at_network(
         &mut self,
         networks: &[Network],
@@ -333,8 +347,11 @@ impl Watcher {
         if self.awaits_pools || is_right && !is_full {
             return Ok(None);
         }
-        let makes_networks = self.makes_networks.lock().unwrap_or_else(PoisonError::into_inner);
-        let problem = network::ensure(&self.docker, networks, pools, *makes_networks && !is_right)?;
+        let makes_networks = self.shared.makes_networks.lock().unwrap_or_else(PoisonError::into_inner);
+        self.shared.is_making_network.store(true, Ordering::Relaxed);
+        let problem = network::ensure(&self.docker, networks, pools, *makes_networks);
+        self.shared.is_making_network.store(false, Ordering::Relaxed);
+        let problem = problem?;
         self.pools = if problem.is_none() { pools.to_vec() } else { Vec::new() };
         Ok(problem)
     }
@@ -342,7 +359,7 @@ impl Watcher {
     fn report(&mut self, status: DockerStatus) {
         if self.status != status {
             self.status = status.clone();
-            self.inbox.put(Event::Pod(PodRequest::Report(RuntimeReport::Docker(status))));
+            self.shared.inbox.put(Event::Pod(PodRequest::Report(RuntimeReport::Docker(status))));
         }
     }
 }

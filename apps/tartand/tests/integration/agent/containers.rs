@@ -10,6 +10,7 @@ use tartan_model::{
 };
 use tartan_sim::{MemoryCluster, TestAgent};
 use tartand::event::Event;
+use tartand::name_status::NameReport;
 use tartand::pods::{DockerStatus, PodRequest, RuntimeReport};
 
 use super::{NETWORK, agent, agent_in_cluster, assert_connected, assert_gone, ready, route, rows};
@@ -18,7 +19,7 @@ use super::{NETWORK, agent, agent_in_cluster, assert_connected, assert_gone, rea
 const POOL: &str = "10.244.0.0/16";
 
 fn container(runtime: Runtime, awaits_labels: bool) -> Option<Container> {
-    Some(Container { runtime, names: Vec::new(), awaits_labels })
+    Some(Container { awaits_labels, ..Container::new(runtime) })
 }
 
 /// What Docker's driver calls a container's interface, which is its name on the node.
@@ -264,12 +265,13 @@ fn a_person_is_told_what_is_wrong_with_runtimes() {
         failure: Some("it refuses".into()),
         network: Some("Docker's network tartan is another driver's".into()),
         stayed_down: vec!["db".into()],
+        ..DockerStatus::default()
     };
     let reports = [RuntimeReport::Docker(docker), RuntimeReport::Podman(Some("it refuses".into()))];
     for report in reports {
         agent.put(Event::Pod(PodRequest::Report(report)));
     }
-    agent.put(Event::Names(Some("port 53 is taken".into())));
+    agent.put(Event::Names(NameReport { failure: Some("cannot listen".into()), ..NameReport::default() }));
     let new: Vec<String> = codes(&mut agent).difference(&before).cloned().collect();
     assert_eq!(
         new,

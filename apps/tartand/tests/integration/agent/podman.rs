@@ -42,7 +42,14 @@ impl Site {
         let (cluster, agent) = agent_in_cluster();
         let config = ContainerConfig { podman: Some(podman), ..ContainerConfig::default() };
         let (netns, metrics) = (agent.kernel.open_own_netns(), Arc::new(Metrics::new()));
-        let containers = Containers::start_on(netns, &config, folder.path(), agent.inbox(), metrics.clone());
+        let containers = Containers::start_on(
+            netns,
+            &config,
+            folder.path(),
+            folder.path(),
+            agent.inbox(),
+            metrics.clone(),
+        );
         let api = SocketApi::new(agent.inbox(), Arc::new(EmptyCluster), metrics);
         let api = api.with_containers(Some(Arc::new(containers.unwrap())));
         let server = Server::bind(&folder.path().join("tartand.sock")).unwrap();

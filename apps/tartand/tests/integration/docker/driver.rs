@@ -1,5 +1,6 @@
 //! What dockerd asks the drivers, as recorded with Docker 20.10 and 26, and what they answer.
 
+use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,23 +15,22 @@ const GIVEN_UP: Duration = Duration::from_secs(15);
 #[test]
 fn a_container_gets_its_interface_and_loses_it() {
     let mut site = Site::start();
-    site.docker.hold(NETWORK, POOL, &[("ep-1", "web", WEB)]);
-    site.docker.list(&[("c1", "web", "created", "", "web")]);
     let implements = json!({"Implements": ["NetworkDriver", "IpamDriver"]});
     assert_eq!(site.call("Plugin.Activate", &json!({})), implements);
 
     let pool = json!({"AddressSpace": "tartan", "Pool": POOL, "SubPool": "", "Options": {}, "V6": false});
     let given = json!({"PoolID": POOL, "Pool": POOL, "Data": {"com.docker.network.gateway": "0.0.0.0/0"}});
     assert_eq!(site.call("IpamDriver.RequestPool", &pool), given);
-    let network = json!({"NetworkID": NETWORK,
-        "Options": {"com.docker.network.enable_ipv6": false, "com.docker.network.generic": {}},
-        "IPv4Data": [{"AddressSpace": "tartan", "Gateway": "0.0.0.0/0", "Pool": POOL}], "IPv6Data": []});
-    assert_eq!(site.call("NetworkDriver.CreateNetwork", &network), json!({}));
+    let options = json!({"com.docker.network.enable_ipv6": false, "com.docker.network.generic": {}});
+    assert_eq!(site.create_network(&options), json!({}));
+    site.docker.hold(NETWORK, POOL, &[("ep-1", "web", WEB)]);
+    site.docker.list(&[("c1", "web", "created", "", "web")]);
 
     let options = json!({"com.docker.network.endpoint.exposedports": [{"Proto": 6, "Port": 80}]});
     let joined = site.join(WEB, &options);
     let expected = json!({"InterfaceName": {"SrcName": "tdc92739f05e0d4", "DstPrefix": "eth"},
-        "Gateway": "169.254.1.1", "StaticRoutes": [{"Destination": "169.254.1.1/32", "RouteType": 1}]});
+        "Gateway": "169.254.1.1", "StaticRoutes": [{"Destination": "169.254.1.1/32", "RouteType": 1},
+            {"Destination": POOL, "RouteType": 0, "NextHop": "169.254.1.1"}]});
     assert_eq!(joined, expected);
     site.until("the pod is published", |site| site.cluster.endpoints_of(&site.agent.id()).len() == 1);
     assert!(site.agent.host_link("web").is_some(), "it has the container's name");
@@ -74,24 +74,87 @@ fn a_chosen_address_and_mac_are_kept() {
 #[test]
 fn free_ports_are_chosen_once_for_each_container() {
     let mut site = Site::start();
-    let ports = |first: u16, last: u16| {
-        json!({"com.docker.network.portmap": [
-            {"Proto": 6, "IP": "", "Port": 80, "HostIP": "", "HostPort": first, "HostPortEnd": last}]})
-    };
-    // Ports that no program of this machine should have: those are passed over.
-    let two = ports(27_413, 27_414);
-    assert!(site.join(WEB, &two)["InterfaceName"].is_object());
-    assert!(site.join(DB, &two)["InterfaceName"].is_object());
     let third = WEB.replace('c', "a");
-    let refused = site.join(&third, &two);
+    for endpoint in [WEB, DB, &third] {
+        assert!(site.join(endpoint, &json!({}))["InterfaceName"].is_object());
+    }
+    // Ports that no program of this machine should have: those are passed over.
+    assert_eq!([WEB, DB].map(|endpoint| site.publish(endpoint, 27_413, 27_414)), [json!({}), json!({})]);
+    let refused = site.publish(&third, 27_413, 27_414);
     assert_eq!(refused["Err"], "ports 27413 to 27414 are all in use; publish others");
-    assert!(site.join(&third, &ports(0, 0))["InterfaceName"].is_object());
+    assert_eq!(site.publish(&third, 0, 0), json!({}));
+}
+
+#[test]
+fn a_published_port_is_held_until_docker_revokes_it() {
+    const PORT: u16 = 27_415;
+    let bind = || TcpListener::bind(("127.0.0.1", PORT));
+    let mut site = Site::start();
+    site.docker.hold(NETWORK, POOL, &[("c1", "web", WEB)]);
+    site.join(WEB, &json!({}));
+    let other = bind().unwrap();
+    assert!(site.publish(WEB, PORT, PORT)["Err"].as_str().unwrap().contains("already in use"));
+    drop(other);
+    assert_eq!(site.publish(WEB, PORT, PORT), json!({}));
+    assert!(bind().is_err());
+
+    // Another program takes the port while no agent runs.
+    site.containers = None;
+    let other = bind().unwrap();
+    site.agent.restart();
+    site.start_containers();
+    site.until_warned("PublishedPortInUse", true);
+    drop(other);
+    site.docker.report("start");
+    site.until_warned("PublishedPortInUse", false);
+    assert!(bind().is_err());
+
+    assert_eq!(site.call("NetworkDriver.RevokeExternalConnectivity", &json!({"EndpointID": WEB})), json!({}));
+    assert!(bind().is_ok());
+}
+
+#[test]
+fn a_second_network_of_one_pool_is_refused() {
+    let mut site = Site::start();
+    site.until("the network is made", |site| !site.docker.created().is_empty());
+    site.docker.hold(DB, POOL, &[]);
+    let before = site.comparisons();
+    site.docker.report("start");
+    site.until("the watcher has finished", |site| site.comparisons() > before);
+    let refused = site.create_network(&json!({}));
+    assert!(refused["Err"].as_str().unwrap().contains("tartan network create"), "{refused}");
+}
+
+#[test]
+fn an_internal_network_has_no_gateway_also_after_a_restart() {
+    let mut site = Site::start();
+    assert_eq!(site.create_network(&json!({"com.docker.network.internal": true})), json!({}));
+    site.agent.restart();
+    site.start_containers();
+    // Docker does not answer while it starts the containers that have a restart policy.
+    site.docker.set_hanging(true);
+    let joined = site.join(WEB, &json!({}));
+    assert_eq!((&joined["Gateway"], &joined["DisableGatewayService"]), (&Value::Null, &json!(true)));
+}
+
+#[test]
+fn only_new_networks_offer_a_second_gateway() {
+    for (is_new, gateway) in [(true, json!("169.254.2.1")), (false, Value::Null)] {
+        let mut site = Site::start();
+        if is_new {
+            site.create_network(&json!({}));
+        }
+        assert_eq!(site.join(WEB, &json!({}))["Gateway"], "169.254.1.1");
+        // The first 12 digits name the sandbox, so this is the same container.
+        let second = format!("{}{}", &WEB[..12], &DB[12..]);
+        assert_eq!(site.join(&second, &json!({}))["Gateway"], gateway);
+    }
 }
 
 #[test]
 fn refusals_say_what_to_do() {
     let mut site = Site::start();
-    let command = format!("docker network create -d tartan --ipam-driver tartan --subnet {POOL} NAME");
+    let command = format!("docker network create -d tartan --ipam-driver tartan --subnet {POOL} tartan");
     let pool = |pool: &str, range: &str| json!({"AddressSpace": "tartan", "Pool": pool, "SubPool": range});
     let network = |space: &str, options: Value| {
         json!({"NetworkID": NETWORK, "Options": options, "IPv6Data": null,
@@ -102,13 +165,17 @@ fn refusals_say_what_to_do() {
     let port = json!({"Proto": 6, "Port": 80, "HostIP": "", "HostPort": 8080, "HostPortEnd": 8080});
     let twice = json!({"com.docker.network.portmap": [port, port]});
     for (method, request, expected) in [
-        ("IpamDriver.RequestPool", pool("", ""), format!("name the network's pool: {command}")),
+        ("IpamDriver.RequestPool", pool("", ""), command.clone()),
         (
             "IpamDriver.RequestPool",
             pool("10.9.0.0/16", ""),
             "10.9.0.0/16 is no pool of a ClusterNetwork".into(),
         ),
-        ("IpamDriver.RequestPool", pool("10.9.0.0/16", ""), command.clone()),
+        (
+            "IpamDriver.RequestPool",
+            pool("10.9.0.0/16", ""),
+            "tartan network create NAME --pool 10.9.0.0/16".into(),
+        ),
         ("IpamDriver.RequestPool", pool(POOL, "10.244.7.0/24"), "no --ip-range".into()),
         (
             "IpamDriver.RequestAddress",
@@ -118,17 +185,12 @@ fn refusals_say_what_to_do() {
         (
             "NetworkDriver.CreateNetwork",
             network("LocalDefault", json!({})),
-            format!("without --ipam-driver tartan each host would give the same addresses; {command}"),
+            "without --ipam-driver tartan each host would give the same addresses".into(),
         ),
         (
             "NetworkDriver.CreateNetwork",
             network("tartan", json!({"com.docker.network.generic": {"mtu": "1400"}})),
             "tartan takes no -o mtu".into(),
-        ),
-        (
-            "NetworkDriver.CreateNetwork",
-            network("tartan", json!({"com.docker.network.internal": true})),
-            "--internal is not served: deny egress by a NetworkPolicy".into(),
         ),
         ("NetworkDriver.CreateEndpoint", endpoint(json!({"app": "web"})), "app".into()),
         ("NetworkDriver.CreateEndpoint", endpoint(twice), "port 8080/tcp is published twice".into()),

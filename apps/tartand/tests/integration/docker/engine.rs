@@ -76,12 +76,11 @@ impl FakeDocker {
             ((*id).to_owned(), json!({"Name": name, "EndpointID": endpoint}))
         };
         let held: serde_json::Map<String, Value> = containers.iter().map(held).collect();
-        self.answer(NETWORKS, json!([{"Id": network}]));
         let ipam = json!({"Driver": "tartan", "Options": null, "Config": [{"Subnet": subnet}]});
-        self.answer(
-            &format!("/networks/{network}"),
-            json!({"Id": network, "Name": "tartan", "Driver": "tartan", "IPAM": ipam, "Containers": held}),
-        );
+        let details =
+            json!({"Id": network, "Name": "tartan", "Driver": "tartan", "IPAM": ipam, "Containers": held});
+        self.answer(&format!("/networks/{network}"), details.clone());
+        self.answer(NETWORKS, json!([details]));
     }
 
     /// Lists containers, and tells their details: id, name, state, error and label `app` of each.
@@ -118,7 +117,12 @@ impl FakeDocker {
 
     /// Reports that something happened to a container.
     pub(crate) fn report(&self, action: &str) {
-        let event = json!({"Type": "container", "Action": action}).to_string();
+        self.report_about("container", action);
+    }
+
+    /// Reports an event about a container or a network.
+    pub(crate) fn report_about(&self, kind: &str, action: &str) {
+        let event = json!({"Type": kind, "Action": action}).to_string();
         for stream in &mut self.shared.state().followers {
             write!(stream, "{:x}\r\n{event}\r\n", event.len()).unwrap();
         }

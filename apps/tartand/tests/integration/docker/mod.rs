@@ -63,7 +63,8 @@ impl Site {
         let config = ContainerConfig { docker, ..ContainerConfig::default() };
         let (netns, inbox) = (self.agent.kernel.open_own_netns(), self.agent.inbox());
         let (metrics, before) = (Arc::new(Metrics::new()), self.comparisons());
-        let started = Containers::start_on(netns, &config, self.folder.path(), inbox, metrics);
+        let started =
+            Containers::start_on(netns, &config, self.folder.path(), self.folder.path(), inbox, metrics);
         self.containers = Some(started.unwrap());
         self.until("the agent has asked Docker what it runs", |site| site.comparisons() > before);
     }
@@ -110,10 +111,30 @@ impl Site {
         let asked = json!({"PoolID": POOL, "Address": "", "Options": null});
         let given = self.call("IpamDriver.RequestAddress", &asked);
         let interface = json!({"Address": given["Address"], "AddressIPv6": "", "MacAddress": ""});
-        let request = json!({"EndpointID": endpoint, "Interface": interface, "Options": options});
+        let request =
+            json!({"NetworkID": NETWORK, "EndpointID": endpoint, "Interface": interface, "Options": options});
         let created = self.call("NetworkDriver.CreateEndpoint", &request);
         assert!(created["Interface"]["MacAddress"].is_string(), "{created}");
         self.call("NetworkDriver.Join", &self.join_request(endpoint))
+    }
+
+    /// Creates Docker's network with these options, and returns the answer.
+    #[track_caller]
+    fn create_network(&mut self, options: &Value) -> Value {
+        let pools = json!([{"AddressSpace": "tartan", "Gateway": "0.0.0.0/0", "Pool": POOL}]);
+        self.call(
+            "NetworkDriver.CreateNetwork",
+            &json!({"NetworkID": NETWORK, "Options": options, "IPv4Data": pools}),
+        )
+    }
+
+    /// Makes an endpoint the gateway of a container that publishes one TCP port of a range, and returns the answer.
+    #[track_caller]
+    fn publish(&mut self, endpoint: &str, first: u16, last: u16) -> Value {
+        let port =
+            json!({"Proto": 6, "IP": "", "Port": 80, "HostIP": "", "HostPort": first, "HostPortEnd": last});
+        let request = json!({"EndpointID": endpoint, "Options": {"com.docker.network.portmap": [port]}});
+        self.call("NetworkDriver.ProgramExternalConnectivity", &request)
     }
 
     fn join_request(&self, endpoint: &str) -> Value {

@@ -67,20 +67,31 @@ fn a_container_is_named_once_docker_has_started_it() {
 }
 
 #[test]
-fn the_network_is_made_once() {
+fn the_network_is_made_again_after_a_prune() {
     let mut site = Site::start();
     site.until("the network is made", |site| !site.docker.created().is_empty());
     let network = site.docker.created().remove(0);
     assert_eq!((&network["Name"], &network["Driver"]), (&json!("tartan"), &json!("tartan")));
     assert_eq!(network["IPAM"], json!({"Driver": "tartan", "Config": [{"Subnet": POOL}]}));
-    // Somebody has removed it.
-    let before = site.comparisons();
-    site.docker.report("destroy");
-    site.until("the agent has compared again", |site| site.comparisons() > before);
+    site.docker.report_about("network", "destroy");
+    site.until("the network is made again", |site| site.docker.created().len() == 2);
     site.docker.hold(NETWORK, "10.9.0.0/16", &[]);
     site.docker.restart();
     site.until_warned("DockerNetworkDiffers", true);
-    assert_eq!(site.docker.created().len(), 1);
+    assert_eq!(site.docker.created().len(), 2);
+}
+
+#[test]
+fn networks_that_share_a_pool_are_reported() {
+    let mut site = Site::start();
+    let ipam = json!({"Driver": "tartan", "Config": [{"Subnet": POOL}]});
+    let networks =
+        ["tartan", "back"].map(|name| json!({"Id": name, "Name": name, "Driver": "tartan", "IPAM": ipam}));
+    site.docker.answer("/networks/tartan", networks[0].clone());
+    site.docker.answer("/networks/back", networks[1].clone());
+    site.docker.answer(NETWORKS, json!(networks));
+    site.docker.restart();
+    site.until_warned("DockerNetworksNotIsolated", true);
 }
 
 /// As `tartan uninstall` does.

@@ -1,0 +1,104 @@
+//! Answers the DNS server's lookups. Each one queries the event loop, so that no answer is older than what the agent knows.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tartan_decide::{AddressOwner, query};
+use tartan_dns::{Client, Directory, NotNow, Owner};
+use tartan_model::NodeId;
+
+use crate::cluster::{ClusterBackend, Members};
+use crate::containers::InternalSubnets;
+use crate::event::Inbox;
+use crate::kernel::Needs;
+use crate::name_status::NameClients;
+use crate::query::View;
+
+/// How long a lookup may wait for the event loop. Clients repeat their queries after some seconds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the list of live nodes is reused. Reading it is expensive for a store.
+const MEMBERS_LIFETIME: Duration = Duration::from_secs(3);
+
+pub(super) struct ContainerDirectory {
+    inbox: Inbox,
+    cluster: Arc<dyn ClusterBackend>,
+    clients: NameClients,
+    internal: InternalSubnets,
+    /// The live nodes, if the store answered, and the time at which it was asked.
+    members: Mutex<Option<(Option<Members>, Instant)>>,
+}
+
+impl ContainerDirectory {
+    pub(super) fn new(
+        inbox: Inbox,
+        cluster: Arc<dyn ClusterBackend>,
+        clients: NameClients,
+        internal: InternalSubnets,
+    ) -> ContainerDirectory {
+        ContainerDirectory { inbox, cluster, clients, internal, members: Mutex::default() }
+    }
+
+    fn ask<T: Send + 'static>(
+        &self,
+        answer: impl FnOnce(&View<'_>) -> Result<T, NotNow> + Send + 'static,
+    ) -> Result<T, NotNow> {
+        self.inbox.ask(Needs::NOTHING, LOOKUP_TIMEOUT, answer).unwrap_or(Err(NotNow))
+    }
+
+    /// Returns true if the cluster considers a node's agent dead. Only one lookup at a time waits for the store.
+    fn is_dead(&self, node: &NodeId) -> bool {
+        let lock = || self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock();
+        if cached.as_ref().is_none_or(|(_, at)| at.elapsed() > MEMBERS_LIFETIME) {
+            *cached = Some((cached.take().and_then(|(members, _)| members), Instant::now()));
+            drop(cached);
+            let members = self.cluster.members();
+            cached = lock();
+            *cached = Some((members, Instant::now()));
+        }
+        cached
+            .as_ref()
+            .and_then(|(members, _)| members.as_ref())
+            .is_some_and(|members| !members.is_alive(node))
+    }
+}
+
+impl Directory for ContainerDirectory {
+    fn client(&self, address: IpAddr) -> Client {
+        match self.clients.is_internal(address) {
+            Some(true) => Client::InternalMember,
+            Some(false) => Client::Member,
+            None if self.internal.contains(address) => Client::Ignored,
+            None => Client::Guest,
+        }
+    }
+
+    /// Omits the containers of nodes that do not answer probes. If no others have the name, they are omitted only once the cluster
+    /// considers their node dead, because a firewall may drop the probes of a working node.
+    fn addresses(&self, name: &str, client: IpAddr) -> Result<Vec<IpAddr>, NotNow> {
+        let name = name.to_owned();
+        let (silent, answering): (Vec<_>, Vec<_>) = self.ask(move |view| {
+            let world = view.state.world();
+            let found = query::addresses_named(world, &name, Some(client));
+            // Before the initial sync, a missing name does not mean that there is no such container.
+            let is_known = !found.is_empty() || world.local.in_sync();
+            is_known
+                .then(|| found.into_iter().partition(|(node, _)| view.prober.is_silent(node)))
+                .ok_or(NotNow)
+        })?;
+        let nodes = match answering.is_empty() {
+            true => silent.into_iter().filter(|(node, _)| !self.is_dead(node)).collect(),
+            false => answering,
+        };
+        Ok(nodes.into_iter().flat_map(|(_, addresses)| addresses).collect())
+    }
+
+    fn owner(&self, address: IpAddr, client: IpAddr) -> Result<Owner, NotNow> {
+        self.ask(move |view| match query::address_owner(view.state.world(), address, Some(client)) {
+            AddressOwner::Container(name) => Ok(Owner::Container(name.to_string())),
+            AddressOwner::Unused => view.state.world().local.in_sync().then_some(Owner::Nobody).ok_or(NotNow),
+            AddressOwner::Outside => Ok(Owner::Outside),
+        })
+    }
+}

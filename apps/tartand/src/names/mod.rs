@@ -1,0 +1,141 @@
+//! Runs the DNS server for containers, and the nftables table that leads port 53 to it.
+
+mod directory;
+mod firewall;
+
+use std::convert::Infallible;
+use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use tartan_api::container::NAME_SERVERS;
+use tartan_dataplane::name_server::{self, COUNTERS, Listener};
+use tartan_dns::{NameServer, Ports};
+use tartan_kernel::nft::TemporaryTable;
+
+use crate::cluster::ClusterBackend;
+use crate::containers::InternalSubnets;
+use crate::event::{Event, Inbox};
+use crate::name_status::{NameClients, NameReport};
+use directory::ContainerDirectory;
+use firewall::FirewallDrops;
+
+/// How often the thread checks whether the node has the server's addresses. It has them once it has a network.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the thread reads the host's resolvers and the counters of dropped queries.
+const HOST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The thread that keeps the server on the node's current addresses. It ends when this is dropped.
+pub struct Names {
+    stop: Option<Sender<Infallible>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Names {
+    /// Serves the names of containers as soon as the node has the addresses for that.
+    ///
+    /// # Errors
+    /// Fails if no thread can be started.
+    pub fn start(
+        inbox: Inbox,
+        cluster: Arc<dyn ClusterBackend>,
+        clients: NameClients,
+        internal: InternalSubnets,
+    ) -> anyhow::Result<Names> {
+        let (stop, stopped) = channel();
+        let directory = Arc::new(ContainerDirectory::new(inbox.clone(), cluster, clients, internal));
+        let service = Service { inbox, directory, running: None };
+        let thread = thread::Builder::new().name("name-service".into()).spawn(move || service.run(&stopped));
+        Ok(Names {
+            stop: Some(stop),
+            thread: Some(thread.context("cannot start the thread that serves names")?),
+        })
+    }
+}
+
+impl Drop for Names {
+    /// Waits for the thread, because an agent that restarts in the same process creates the same table.
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        self.thread.take().map(JoinHandle::join);
+    }
+}
+
+struct Service {
+    inbox: Inbox,
+    directory: Arc<ContainerDirectory>,
+    running: Option<Running>,
+}
+
+/// A server that receives queries.
+struct Running {
+    addresses: Vec<IpAddr>,
+    table: TemporaryTable,
+    drops: FirewallDrops,
+    _server: NameServer,
+}
+
+impl Service {
+    fn run(mut self, stopped: &Receiver<Infallible>) {
+        let (mut reported, mut next) = (NameReport::default(), Instant::now());
+        loop {
+            let mut report = reported.clone();
+            let addresses = NAME_SERVERS.into_iter().filter(is_local).collect();
+            report.failure = self.follow(addresses).err().map(|error| format!("{error:#}"));
+            if Instant::now() >= next {
+                next = Instant::now() + HOST_INTERVAL;
+                report.resolvers = tartan_dns::host_resolvers().into_iter().filter(is_forwardable).collect();
+                report.blocked_links = self.running.as_mut().map(Running::blocked_links).unwrap_or_default();
+            }
+            if report != reported {
+                self.inbox.put(Event::Names(report.clone()));
+                reported = report;
+            }
+            if stopped.recv_timeout(ADDRESS_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    }
+
+    /// Moves the server to these addresses.
+    fn follow(&mut self, addresses: Vec<IpAddr>) -> anyhow::Result<()> {
+        if self.running.as_ref().is_some_and(|running| running.addresses == addresses) {
+            return Ok(());
+        }
+        self.running = None;
+        if addresses.is_empty() {
+            return Ok(());
+        }
+        let server = NameServer::start(&addresses, self.directory.clone())?;
+        let listener = |&Ports { address, udp, tcp }: &Ports| Listener { address, udp, tcp };
+        let listeners: Vec<Listener> = server.ports().iter().map(listener).collect();
+        let table = TemporaryTable::create(&name_server::table(&listeners))?;
+        self.running = Some(Running { addresses, table, drops: FirewallDrops::default(), _server: server });
+        Ok(())
+    }
+}
+
+impl Running {
+    /// Returns the links on which the host's firewall drops queries.
+    fn blocked_links(&mut self) -> Vec<tartan_model::IfName> {
+        // In this order, a query that comes in between cannot look dropped.
+        if let [Ok(arrived), Ok(passed)] = COUNTERS.map(|set| self.table.packets(set)) {
+            self.drops.update(&arrived, &passed, Instant::now());
+        }
+        self.drops.links()
+    }
+}
+
+/// Returns true if the node has an address. Only then can a socket be bound to it.
+fn is_local(address: &IpAddr) -> bool {
+    UdpSocket::bind((*address, 0)).is_ok()
+}
+
+/// Returns true if the kernel can forward containers' queries to a resolver.
+fn is_forwardable(resolver: &IpAddr) -> bool {
+    !NAME_SERVERS.contains(resolver)
+        && !matches!(resolver, IpAddr::V6(address) if address.is_unicast_link_local())
+}

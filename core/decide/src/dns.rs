@@ -1,0 +1,127 @@
+//! The data behind the DNS server for containers: its addresses, its clients, and the names of containers on all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use tartan_api::container::{NAME_SERVERS, NAMESPACE, name_of};
+use tartan_model::{ContainerId, Endpoint, Family, Name, NetworkName, NodeId};
+
+use crate::workloads::names::{dns_names, other_names};
+use crate::{Phase, World, addresses};
+
+/// The result of a reverse lookup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddressOwner {
+    /// The address is in no pool.
+    Outside,
+    /// The address is in a pool, but no container in the client's networks has it.
+    Unused,
+    /// The container of this name has the address.
+    Container(Name),
+}
+
+/// Returns the addresses of all containers that have a name, by node. If the client is a local container, the result is limited to
+/// the client's networks, because it cannot reach any others.
+pub fn addresses_named(
+    world: &World,
+    name: &str,
+    client: Option<IpAddr>,
+) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
+    let Ok(name) = name_of(name) else { return BTreeMap::new() };
+    let is_visible = visible_networks(world, client);
+    let own = in_service(world).filter(|own| dns_names(&own.pod, other_names(own)).any(|it| *it == name));
+    let own = own.filter(|own| is_visible(&own.network)).flat_map(|endpoint| &endpoint.addresses);
+    let mut found = BTreeMap::from([(world.local.id(), own.copied().collect::<BTreeSet<IpAddr>>())]);
+    for node in world.workloads.nodes_with_name(&name).filter(|node| *node != world.local.id()) {
+        let published = world.workloads.published_by(&node);
+        let named = published.filter(|(_, it)| dns_names(&it.pod, &it.names).any(|it| *it == name));
+        let named = named
+            .filter_map(|(key, _)| world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam));
+        let named = named.filter(|remote| is_visible(remote.network));
+        found.insert(node, named.flat_map(|remote| remote.addresses).collect());
+    }
+    found.retain(|_, addresses| !addresses.is_empty());
+    found
+}
+
+/// Returns the container that has an address, within the client's networks.
+pub fn address_owner(world: &World, address: IpAddr, client: Option<IpAddr>) -> AddressOwner {
+    let Some(network) = addresses::network_containing(world, address) else { return AddressOwner::Outside };
+    let own = in_service(world).find(|own| own.addresses.contains(&address)).map(|own| &own.pod);
+    let remote = || {
+        let nodes = world.workloads.publishers().filter(|node| *node != world.local.id());
+        let mut published =
+            nodes.flat_map(|node| world.workloads.published_by(&node).map(move |it| (node, it)));
+        published.find_map(|(node, (key, published))| {
+            let key = Some(key).filter(|_| published.addresses.contains(&address))?;
+            let verified = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam)?;
+            verified.addresses.contains(&address).then_some(verified.pod)
+        })
+    };
+    match own.or_else(remote) {
+        Some(pod)
+            if pod.namespace.as_str() == NAMESPACE && visible_networks(world, client)(&network.name) =>
+        {
+            AddressOwner::Container(pod.name.clone())
+        }
+        _ => AddressOwner::Unused,
+    }
+}
+
+/// Returns the addresses of all local pods, each with true if all interfaces of its pod are internal.
+pub fn name_clients(world: &World) -> BTreeMap<IpAddr, bool> {
+    if !world.workloads.serves_names() {
+        return BTreeMap::new();
+    }
+    let open = in_service(world).filter(|endpoint| !endpoint.is_internal());
+    let open: BTreeSet<&ContainerId> = open.map(|endpoint| &endpoint.key.container).collect();
+    let mut clients = BTreeMap::new();
+    for endpoint in world.workloads.interfaces() {
+        let is_internal = endpoint.is_internal() && !open.contains(&endpoint.key.container);
+        clients.extend(endpoint.addresses.iter().map(|address| (*address, is_internal)));
+    }
+    clients
+}
+
+fn in_service(world: &World) -> impl Iterator<Item = &Endpoint> {
+    let wanted = world.workloads.endpoints().filter(|attached| attached.phase != Phase::Leaving);
+    wanted.map(|attached| &attached.endpoint)
+}
+
+/// Returns a filter for the networks of the local container that has this address. Any other client sees all networks.
+fn visible_networks(world: &World, client: Option<IpAddr>) -> impl Fn(&NetworkName) -> bool {
+    let joined = client.and_then(|client| world.workloads.with_address(client)).map(|client| {
+        let interfaces = world.workloads.siblings(&client.key).chain([client]);
+        interfaces.map(|endpoint| &endpoint.network).collect::<BTreeSet<_>>()
+    });
+    move |network| joined.as_ref().is_none_or(|joined| joined.contains(network))
+}
+
+/// Returns the addresses on which the DNS server listens, one for each address family in use.
+pub fn name_servers(world: &World) -> Vec<IpAddr> {
+    if !world.workloads.serves_names() || !world.local.marks_addresses() || world.local.node().is_none() {
+        return Vec::new();
+    }
+    let is_carried = |server: &IpAddr| {
+        world.networks.iter().any(|network| world.ipam.carries(network, Family::of(*server)))
+    };
+    NAME_SERVERS.into_iter().filter(is_carried).collect()
+}
+
+/// Returns each address of the DNS server with the resolver of the host that gets its queries while the agent is down.
+///
+/// Without this, a client would depend on ICMP errors to move on to its next server. The kernel sends only about one such error a
+/// second to each client (`icmp_ratelimit`), so most lookups would wait for a timeout.
+pub(crate) fn fallback_resolvers(world: &World) -> Vec<(IpAddr, IpAddr)> {
+    let with_resolver = |server: IpAddr| {
+        let mut resolvers = world.local.resolvers().iter().copied();
+        Some((server, resolvers.find(|resolver| Family::of(*resolver) == Family::of(server))?))
+    };
+    name_servers(world).into_iter().filter_map(with_resolver).collect()
+}
+
+/// Returns true if the DNS server is enabled but cannot get its addresses, because the kernel does not record which
+/// program added an address.
+pub fn lacks_name_servers(world: &World) -> bool {
+    world.workloads.serves_names() && !world.local.marks_addresses()
+}

@@ -195,11 +195,17 @@ enum StoreVerb {
 #[derive(Debug, Subcommand)]
 enum NodeVerb {
     /// Add a node, and wait until all nodes reach each other
-    #[command(after_help = "Example: tartan lab node add n4")]
+    #[command(after_help = "Examples:\n  tartan lab node add n4\n  tartan lab node add n5 --behind-nat home")]
     Add {
         /// Its name
         #[arg(id = "lab-node", value_name = "NODE")]
         node: LabNode,
+        /// Put the node of a mesh behind a NAT router; nodes that name the same router share it
+        #[arg(long, value_name = "ROUTER")]
+        behind_nat: Option<LabNode>,
+        /// Make the router choose a random source port for each connection
+        #[arg(long, requires = "behind_nat")]
+        random_ports: bool,
     },
     /// Remove a node with its pods
     #[command(

@@ -4,6 +4,7 @@ mod config;
 pub(crate) mod docker;
 mod firewall;
 mod interrupt;
+mod mesh_join;
 pub(crate) mod network;
 mod outside;
 pub(crate) mod podman;
@@ -18,7 +19,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use tartan_api::docker::RESTART_MARKER;
-use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, ConditionRow, Status};
 use tartan_model::{Cidr, Pool};
@@ -27,7 +27,7 @@ use tartan_objects::object::{Object, ObjectKind};
 
 use crate::args::{Init, Join, SetupPlaces, Shared};
 use crate::ask::Agent;
-use crate::output::{Output, json, print, print_text};
+use crate::output::{Output, json, print, print_text, say};
 use crate::prompt::Prompt;
 use crate::usage::Usage;
 use crate::waiting::waiting_for;
@@ -42,8 +42,6 @@ const RESTART: Duration = Duration::from_secs(15);
 const LOOK: Duration = Duration::from_millis(20);
 /// The conditions that keep an agent from its store: causes before what follows from them.
 const CAUSES: [&str; 5] = ["StoreUnavailable", "NoPassword", "NameInUse", "JoinWaits", "NotSynced"];
-/// The port of gossip unless the configuration names another.
-const MESH_PORT: u16 = 8474;
 /// The store that is the machines themselves, and how a join names some of them.
 const GOSSIP: &str = "gossip";
 const MACHINES: &str = "gossip://";
@@ -82,11 +80,17 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
         ranges::confirm_routes(pools, Prompt::new(args.yes))?;
     }
     let is_weave = args.preset == Some(Preset::Weave);
+    let store = args.store.as_deref().or(is_weave.then_some(GOSSIP));
+    if store == Some(GOSSIP) && status.store.kind != GOSSIP {
+        let left = names(&agent).ok().filter(|names| !names.is_empty());
+        let warning = left.map(|names| mesh_join::replacement_warning(&names, &status.store.kind));
+        Prompt::new(args.yes).confirm(|| warning.clone())?;
+        done.warnings.extend(warning);
+    }
     // A lab's nodes have theirs.
     if is_weave && shared.lab.is_none() {
         done.written.extend(config.make_password()?);
     }
-    let store = args.store.as_deref().or(is_weave.then_some(GOSSIP));
     let accept = || existing_networks(&agent, args, store, shared.lab.is_none());
     let known = match store {
         Some(store) => use_store(&agent, &status, &config, &[("store", store)], &mut done, accept)?,
@@ -117,7 +121,11 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
     let config = AgentConfig::find(shared, &args.places)?;
     let Some(store) = args.store else {
         let line = match config.keys()?.store.as_deref() {
-            Some(GOSSIP) => format!("tartan join {MACHINES}{}", address(&Agent::Socket(shared.socket()?))?),
+            Some(GOSSIP) => {
+                let address = mesh_join::reachable_address(&Agent::Socket(shared.socket()?))?;
+                say(format_args!("{}", mesh_join::password_hint(&config.password_file()?)));
+                format!("tartan join {MACHINES}{address}")
+            }
             _ => config.join_command()?,
         };
         return match shared.output {
@@ -127,7 +135,8 @@ pub(crate) fn join(shared: &Shared, args: Join) -> Result<()> {
     };
     let agent = Agent::Socket(shared.socket()?);
     let mut done = Done::default();
-    if let Some(machines) = store.strip_prefix(MACHINES) {
+    if let Some(machines) = mesh_join::machines(&store) {
+        mesh_join::require_password(&config.password_file()?)?;
         join_mesh(&agent, &config, machines, args.leave_mine, &mut done)?;
         return finish_join(shared, &agent, &args.places, done);
     }
@@ -179,19 +188,6 @@ fn join_mesh(
     })
 }
 
-/// Where other machines reach the agent of this one.
-fn address(agent: &Agent) -> Result<String> {
-    let status: Status = agent.ask(&Request::Status)?;
-    let mesh: MeshStatus = agent.ask(&Request::MeshStatus)?;
-    let own = mesh.members.into_iter().find(|member| member.node == status.node);
-    let Some(address) = own.and_then(|member| member.address) else {
-        bail!("this machine has no address yet that others could reach; see why: tartan status");
-    };
-    // The port of IPv6 addresses cannot be left out without brackets.
-    let is_usual = address.is_ipv4() && address.port() == MESH_PORT;
-    Ok(if is_usual { address.ip().to_string() } else { address.to_string() })
-}
-
 /// Writes keys into the agent's configuration, and has it start again if they are new. The agent returns to its previous store if
 /// the new one does not answer, or if `accept` refuses what is in it.
 fn use_store<T>(
@@ -226,16 +222,28 @@ fn use_store<T>(
     // A mistyped address must not take a node out of the cluster that it is in.
     old.put_back()?;
     let unchanged = || format!("{} is unchanged, but the agent has to be started again", path.display());
-    waiting_for("the agent to return to its previous store", || restart_once_it_listens(agent))
+    waiting_for("the agent to return to its previous store", || restart_and_wait(agent))
         .with_context(unchanged)?;
     outcome
 }
 
-/// Asks an agent to start again that may still be starting: it opens its socket only after its first try of the store.
-fn restart_once_it_listens(agent: &Agent) -> Result<()> {
+/// Restarts an agent that may still be starting, and waits until it answers again. An agent opens its socket only after its first
+/// attempt to reach the store.
+fn restart_and_wait(agent: &Agent) -> Result<()> {
+    let before: Status = retry(|| agent.ask(&Request::Status))?;
+    retry(|| agent.ask::<()>(&Request::Restart))?;
+    let mut was_away = false;
+    retry(|| match agent.ask::<Status>(&Request::Status) {
+        Ok(status) if !was_away && status.since == before.since => bail!("the agent did not start again"),
+        answer => answer.map(drop).inspect_err(|_| was_away = true),
+    })
+}
+
+/// Repeats a request until it succeeds, for as long as a restart may take.
+fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
     let until = Instant::now() + RESTART;
     loop {
-        match agent.ask::<()>(&Request::Restart) {
+        match request() {
             Err(_) if Instant::now() < until => sleep(LOOK),
             answer => return answer,
         }
@@ -304,15 +312,22 @@ fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: b
             ranges::check(&pools)?;
             ranges::confirm_routes(&pools, Prompt::new(args.yes))?;
         }
-    } else if args.preset.is_some() || !args.pools.is_empty() {
+    } else if !cluster_networks(agent)?.iter().any(|network| matches_flags(network, args)) {
         let change =
             "change it: tartan get clusternetwork -o yaml >network.yaml, then tartan apply -f network.yaml";
-        // The agent has not moved there.
+        // The agent has not moved there, unless it used that store before.
         let first = store.map(|store| format!("use it as it is (tartan init --store {store}), then "));
         let (known, first) = (known.join(", "), first.unwrap_or_default());
         return Err(Usage(format!("there is a network already ({known}); {first}{change}")).into());
     }
     Ok(known)
+}
+
+/// Returns true if a network has the preset and the pools that the flags ask for, so that `init` can be repeated.
+fn matches_flags(network: &ClusterNetwork, args: &Init) -> bool {
+    let has_pools = || network.resolve().is_ok_and(|network| network.ranges().eq(args.pools.iter().copied()));
+    args.preset.is_none_or(|preset| network.spec.preset == Some(preset))
+        && (args.pools.is_empty() || has_pools())
 }
 
 /// Makes the network `default`.

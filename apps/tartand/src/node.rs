@@ -175,6 +175,12 @@ impl Identity {
         Ok(Identity { id: stored.id, name, machine: fingerprint.clone(), is_original })
     }
 
+    /// Returns true if one of the machine's ids differs from those with which this node's id was last used.
+    pub(crate) fn has_changed_machine(&self, state_dir: &Path, machine: &Machine) -> bool {
+        let stored = stored_machine(state_dir).filter(|stored| stored.id == self.id);
+        stored.is_some_and(|stored| stored.machine.compare(&machine.fingerprint) != Likeness::Same)
+    }
+
     /// Notes that the id is this machine's: no other that lives has it.
     ///
     /// # Errors

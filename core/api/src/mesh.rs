@@ -66,6 +66,9 @@ pub struct MeshMemberRow {
     pub owned: u16,
     /// How many of them its pods use.
     pub in_use: u16,
+    /// The outside address of the NAT router that keeps others from opening connections to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behind_nat: Option<std::net::IpAddr>,
     /// What to do about it, if anything.
     #[serde(default)]
     pub advice: Option<String>,

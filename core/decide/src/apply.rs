@@ -42,6 +42,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             cluster::invalidate_local_addresses(world);
             dirty(world.scopes())
         }
+        Update::Nat(nat) => all_dirty_if(world.local.set_nat(nat), world),
         Update::RouterLinks(links) => cluster::set_router_links(world, links),
         Update::Sleeve(end) => {
             invalidate_local_hosts(world);

@@ -290,6 +290,7 @@ mod tests {
             name: format!("n{number}").parse().unwrap(),
             addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
             public_addresses: Vec::new(),
+            nat: Vec::new(),
             mtu: Mtu::ETHERNET,
             labels: BTreeMap::new(),
             sleeve: None,

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use tartan_model::{
-    Cidr, IfName, InterfaceAddress, KNOWN_KINDS, Mtu, NoUplink, Node, NodeId, NodeName, Port, RouterLink,
-    SleeveEnd, Uplink,
+    Cidr, IfName, InterfaceAddress, KNOWN_KINDS, Mtu, NatAddress, NoUplink, Node, NodeId, NodeName, Port,
+    RouterLink, SleeveEnd, Uplink,
 };
 
 use crate::Objects;
@@ -26,6 +26,8 @@ pub struct LocalNode {
     uplink: Option<Uplink>,
     /// The reason why the uplink is unusable at the moment.
     no_uplink: Option<NoUplink>,
+    /// The NAT in front of this node, as other members of the mesh observe it.
+    nat: Vec<NatAddress>,
     /// Other links on which BGP routers are reached.
     router_links: Vec<RouterLink>,
     /// The ranges that Kubernetes assigned to this node (`spec.podCIDRs`).
@@ -53,6 +55,7 @@ impl LocalNode {
             gossip_port: None,
             uplink: None,
             no_uplink: Some(NoUplink::Unseen),
+            nat: Vec::new(),
             router_links: Vec::new(),
             pod_cidrs: Vec::new(),
             sleeve: None,
@@ -89,6 +92,7 @@ impl LocalNode {
             name,
             addresses,
             public_addresses,
+            nat: self.nat.clone(),
             mtu,
             labels,
             sleeve,
@@ -96,6 +100,11 @@ impl LocalNode {
             knows,
             health: None,
         })
+    }
+
+    /// Returns true if the value changed.
+    pub(crate) fn set_nat(&mut self, nat: Vec<NatAddress>) -> bool {
+        std::mem::replace(&mut self.nat, nat) != self.nat
     }
 
     /// Returns true once the initial sync with the cluster's store is complete.

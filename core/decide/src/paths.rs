@@ -7,7 +7,7 @@ pub(crate) mod sleeve;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, NetworkName, Node, NodeId, Path};
+use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, NetworkName, Node, NodeId, Path, PathFault};
 use tartan_objects::network::{MtuChoice, Network};
 use tartan_paths::{Carrier, PathSelection, Payload, Reason, RejectedPath, SelectedPath, path_mtu};
 
@@ -129,9 +129,24 @@ pub(crate) fn select_path(
     tartan_paths::choose(own, peer, &paths, family, |path| {
         let unencrypted = || why_unencrypted(world, peer, path.path, &network.paths);
         let no_relay = || if path.path == Path::Relay { why_no_relay(world, peer) } else { None };
-        let lost = || path_fault(world, network, peer, path.path);
+        let lost = || {
+            why_nat_blocks(world, (own, peer), path).or_else(|| path_fault(world, network, peer, path.path))
+        };
         why_misdirected(world, peer, path).or_else(unencrypted).or_else(no_relay).or_else(lost)
     })
+}
+
+/// Returns NAT as the reason why a peer does not answer through the sleeve, if NAT explains the silence.
+fn why_nat_blocks(world: &World, (own, peer): (&Node, &Node), path: &SelectedPath) -> Option<Reason> {
+    let family = path.underlay.family;
+    let is_silent = world.peers.path_state(peer, Path::Sleeve).fault == Some(PathFault::NoAnswer);
+    if path.path != Path::Sleeve || !is_silent || !tartan_paths::is_translated(own, peer, family) {
+        return None;
+    }
+    let hidden = [own, peer].map(|node| node.nat(family).is_some_and(|nat| !nat.is_forwarded));
+    let is_encrypted = is_encrypted_to(world, peer);
+    let is_cause = if is_encrypted { hidden == [true; 2] } else { hidden.contains(&true) };
+    is_cause.then(|| Reason::BlockedByNat { peer: peer.name.clone(), is_encrypted })
 }
 
 /// Returns the reason why no node can relay packets to a peer, based on the reachability that nodes publish.
@@ -168,10 +183,15 @@ pub(crate) fn why_misdirected(world: &World, peer: &Node, path: &SelectedPath) -
     if let Some((pool, network)) = world.networks.iter().find_map(over) {
         return Some(Reason::InPool { address, pool, network });
     }
-    if peer.address(path.underlay.family) == Some(address) {
+    if peer.public_address(path.underlay.family) != Some(address)
+        || peer.address(path.underlay.family) == Some(address)
+    {
         return None;
     }
-    let other = world.peers.sharing_address(address, peer.id).find_map(|id| world.peers.get(&id))?;
+    // A router can forward a different sleeve port to each node. All nodes share the VXLAN port.
+    let port = |node: &Node| node.sleeve.map(|end| end.port).filter(|_| path.path.is_by_agents());
+    let mut others = world.peers.sharing_address(address, peer.id).filter_map(|id| world.peers.get(&id));
+    let other = others.find(|other| port(other) == port(peer))?;
     Some(Reason::SharedAddress { peer: peer.name.clone(), other: other.name.clone(), address })
 }
 
@@ -238,8 +258,8 @@ pub fn missing_keys(world: &World, peer: &NodeId) -> Option<Reason> {
 /// Returns the reason why encrypted packets to a peer fall back from VXLAN with IPsec to the sleeve. NAT between the
 /// nodes does not count as a failure, because IPsec is not expected to work through it.
 pub fn ipsec_failure(world: &World, peer: &Node) -> Option<Reason> {
-    let own = world.local.uplink()?;
-    let has_nat = !own.public_addresses.is_empty() || !peer.public_addresses.is_empty();
+    let own = world.local.node()?;
+    let has_nat = Family::ALL.into_iter().any(|family| tartan_paths::is_translated(&own, peer, family));
     // If the peer does not answer through the sleeve either, it may simply be down.
     if has_nat || !has_keys(world, peer) || world.peers.path_state(peer, Path::Sleeve).fault.is_some() {
         return None;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
-    NetnsPlace, NetworkName, NoUplink, Node, NodeId, ObjectName, Path, PathFault, PodName, PolicyName,
-    RouterLink, ServiceAccountName, SleeveEnd, Uplink,
+    NatAddress, NetnsPlace, NetworkName, NoUplink, Node, NodeId, ObjectName, Path, PathFault, PodName,
+    PolicyName, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -44,6 +44,8 @@ pub enum Update {
     Uplink(Result<Uplink, NoUplink>),
     /// The uplink from before a restart, restored from the journal.
     LastUplink(Uplink),
+    /// The NAT in front of this node, as other members of the mesh observe it.
+    Nat(Vec<NatAddress>),
     /// The links other than the uplink on which BGP routers are reached.
     RouterLinks(Vec<RouterLink>),
     /// This node's end of the sleeve (the userspace tunnel), or `None` if the agent does not run one.

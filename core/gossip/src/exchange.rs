@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use crate::Token;
 use tartan_model::{NetworkName, NodeId, NodeName};
 use thiserror::Error;
 
 /// What a mesh takes in. A ticket is any number that the agent knows the answer by.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// A message that was opened, and where it came from.
+    /// A message that was opened, and where it came from. The port is 0 if it came by TCP.
     Message(SocketAddr, Vec<u8>),
     /// Where this node takes messages; all addresses. Before it has one it does not join.
     Addresses(Vec<SocketAddr>),
@@ -102,6 +103,12 @@ pub enum Output {
     },
     /// Sends a message: by UDP if it has at most [`crate::MAX_DATAGRAM`] bytes, otherwise by TCP. It may get lost.
     Send(SocketAddr, Vec<u8>),
+    /// Keeps a long message until a node behind NAT collects it.
+    Offer(Token, Vec<u8>),
+    /// Collects the message that the node at this address offers, and passes it in as [`Input::Message`].
+    Fetch(SocketAddr, Token),
+    /// Another member reports the address that this node's messages come from.
+    Seen(Sighting),
     /// A record is this now, or deleted. Records that this node writes are reported, too. Its entries below `block/` are deleted
     /// here when it loses its numbers.
     Record(String, Option<Vec<u8>>),
@@ -135,6 +142,17 @@ pub enum Output {
         /// What came of it.
         answer: Result<Answer, Refusal>,
     },
+}
+
+/// The source address of this node's messages, as another member sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sighting {
+    /// The address that the member sees now.
+    pub address: IpAddr,
+    /// The address that the same member saw earlier, if it has changed.
+    pub before: Option<IpAddr>,
+    /// True if the member could open a connection to this node at `address`.
+    pub is_forwarded: bool,
 }
 
 /// What came of an input.

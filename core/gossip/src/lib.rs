@@ -6,6 +6,7 @@
 //! - `members`: who lives. Packets of pods never depend on it.
 //! - `records`: what other backends keep in a store. Of two versions the later one is kept; whoever loses by that is named.
 //! - `ring`: which node may hand out which addresses, in a partition, too.
+//! - `nat`: how members behind NAT are recognized and reached.
 //! - `rumor` and `compare`: how everybody hears of it.
 //!
 //! What a node says is on its disk first: carry out the outputs of each call in their order.
@@ -18,6 +19,7 @@ mod hash;
 mod life;
 mod members;
 mod mesh;
+mod nat;
 mod post;
 mod records;
 mod ring;
@@ -33,9 +35,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tartan_model::{NodeId, NodeName};
 
-pub use exchange::{Answer, Drops, Input, Output, Refusal};
+pub use exchange::{Answer, Drops, Input, Output, Refusal, Sighting};
 pub use members::MemberState;
 pub use mesh::Mesh;
+pub use nat::published_addresses;
 pub use records::SAVED as SAVED_RECORDS;
 pub use saved::SavedError;
 pub use seal::Sealer;
@@ -47,6 +50,9 @@ pub const NUMBERS: u16 = 4096;
 pub const MAX_DATAGRAM: usize = 1200;
 /// The longest value of a record in bytes.
 pub const MAX_VALUE: usize = 256 << 10;
+
+/// A random name for a long message that waits to be collected.
+pub type Token = [u8; 16];
 
 /// The time since the machine started.
 pub type Moment = Duration;

@@ -1,7 +1,7 @@
 //! Nodes as the mesh knows them: by the hash of their names, and by their lives.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{NodeId, NodeName};
@@ -69,7 +69,7 @@ pub(crate) struct Life {
     /// The machine that it runs on.
     pub(crate) machine: u64,
     pub(crate) name: NodeName,
-    /// Where it takes messages.
+    /// Where it takes messages. An address with port 0 is that of a NAT router which forwards no port to it.
     pub(crate) addresses: Vec<SocketAddr>,
     /// How many numbers of the ring it uses.
     pub(crate) in_use: u16,
@@ -84,6 +84,21 @@ impl Life {
         mix(&[self.run.hash(self.peer()), u64::from(self.revision)])
     }
 
+    /// Returns the address of the NAT router that keeps other nodes from opening connections to this one.
+    pub(crate) fn hidden_behind(&self) -> Option<IpAddr> {
+        self.addresses.iter().find(|address| address.port() == 0).map(SocketAddr::ip)
+    }
+
+    /// Returns true if the node has published this address, as its own or as its router's.
+    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|address| address.ip() == ip)
+    }
+
+    /// Returns true if the node accepts connections at this address.
+    pub(crate) fn listens_at(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|address| address.ip() == ip && address.port() != 0)
+    }
+
     /// Whether it keeps the limits.
     pub(crate) fn is_sound(&self) -> bool {
         self.run.ms < LATEST && self.addresses.len() <= MAX_ADDRESSES
@@ -92,7 +107,8 @@ impl Life {
     /// Whether both were told by one machine at one place, as far as that can be known.
     pub(crate) fn is_at(&self, other: &Life) -> bool {
         let is_unknown = self.addresses.is_empty() || other.addresses.is_empty();
-        let shares_address = self.addresses.iter().any(|address| other.addresses.contains(address));
+        let shares_address =
+            self.addresses.iter().any(|address| address.port() != 0 && other.addresses.contains(address));
         self.machine == other.machine && (is_unknown || shares_address)
     }
 }

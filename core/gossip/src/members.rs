@@ -20,7 +20,7 @@ use crate::life::Peer;
 use crate::{Moment, NUMBERS, Now};
 
 /// How long an address by which a member was heard is the right one, whatever it has told of itself.
-const FRESH: Moment = Moment::from_secs(10);
+pub(crate) const FRESH: Moment = Moment::from_secs(10);
 /// How long it is remembered, and of how many nodes.
 const KNOWN: Moment = Moment::from_secs(3600);
 const MAX_HEARD: usize = 2 * NUMBERS as usize;
@@ -222,8 +222,13 @@ impl Members {
         self.heard.retain(|_, (_, time)| now.moment < *time + KNOWN);
     }
 
-    /// Notes where a message came from.
-    pub(crate) fn note_address(&mut self, peer: Peer, address: SocketAddr, now: Moment) {
+    /// Notes where a message came from. A connection does not show the port that NAT has chosen for the sender's datagrams.
+    pub(crate) fn note_address(&mut self, peer: Peer, address: SocketAddr, is_datagram: bool, now: Moment) {
+        let is_translated =
+            |(known, _): &(SocketAddr, Moment)| known.ip() == address.ip() && *known != address;
+        if !is_datagram && self.heard.get(&peer).is_some_and(is_translated) {
+            return;
+        }
         if self.heard.len() < MAX_HEARD || self.heard.contains_key(&peer) {
             self.heard.insert(peer, (address, now));
         }

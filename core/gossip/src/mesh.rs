@@ -11,6 +11,7 @@ use crate::compare::Comparisons;
 use crate::env::{Env, Writes};
 use crate::life::Peer;
 use crate::members::Members;
+use crate::nat::Nat;
 use crate::records::Records;
 use crate::ring::message::Place;
 use crate::ring::table::Table;
@@ -46,6 +47,7 @@ pub struct Mesh {
     /// The disk refuses writes, so this node sends nothing about address blocks.
     pub(crate) is_disk_failing: bool,
     pub(crate) parts: Parts,
+    pub(crate) nat: Nat,
     contacts: Vec<SocketAddr>,
     /// When members, and contacts, are called next.
     call: Option<Moment>,
@@ -104,6 +106,7 @@ impl Mesh {
             shared,
             is_disk_failing: false,
             parts: Parts::default(),
+            nat: Nat::default(),
             contacts,
             call: None,
             introduction,
@@ -186,6 +189,7 @@ impl Mesh {
             self.comparisons.deadline(),
             self.barriers.deadline(),
             self.env.rumors.deadline(),
+            self.nat.deadline(),
             self.call,
             self.introduction,
             self.save,
@@ -259,6 +263,9 @@ impl Mesh {
             self.comparisons.greet(arrival, now.moment);
         }
         self.call_others();
+        if self.nat.is_keepalive_due(self.ring.is_hidden(), now.moment) {
+            self.env.tell(self.anchors(), Message::Push(Changes::default()));
+        }
         self.advance_comparison();
         self.advance_barriers();
         self.spread();
@@ -335,6 +342,7 @@ impl Mesh {
             self.records.renew_deletions(now.wall_ms);
         }
         self.records.clean(&self.env);
+        self.nat.clean(|peer| lives.contains_key(peer));
         self.members.clean(|peer| lives.contains_key(peer), now);
         self.entries.push(("heard".into(), Some(encode(&self.heard))));
         self.save.get_or_insert(now.moment);

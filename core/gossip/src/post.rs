@@ -4,12 +4,12 @@ use std::mem;
 use std::net::SocketAddr;
 
 use crate::env::{Sender, Step, Writes};
-use crate::life::Peer;
+use crate::life::{Life, Peer};
 use crate::mesh::Mesh;
 use crate::ring::message::RingMessage;
 use crate::saved::encode;
 use crate::wire::{Changes, Envelope, Message};
-use crate::{Moment, Output};
+use crate::{MAX_DATAGRAM, Moment, Output, Sighting, nat};
 
 /// What is heard is written together with more of it.
 const GATHERING: Moment = Moment::from_millis(200);
@@ -24,13 +24,31 @@ impl Mesh {
             self.env.drops.malformed += 1;
             return;
         };
-        let port = if envelope.port == 0 { from.port() } else { envelope.port };
-        self.read(envelope, Some(SocketAddr::new(from.ip().to_canonical(), port)));
+        let (sender, ip, is_datagram) = (envelope.from, from.ip().to_canonical(), from.port() != 0);
+        let own_port = if envelope.port == 0 { self.ring.port() } else { envelope.port };
+        let address = SocketAddr::new(ip, if is_datagram { from.port() } else { own_port });
+        if sender != self.me {
+            self.members.note_address(sender, address, is_datagram, self.env.now.moment);
+        }
+        self.read(envelope, Some(address));
+        if is_datagram && sender != self.me {
+            self.report_source(sender, address, own_port);
+        }
+    }
+
+    /// Tells a member if its datagrams come from another address than its own, by UDP and by TCP.
+    fn report_source(&mut self, to: Peer, source: SocketAddr, port: u16) {
+        let (address, now) = (source.ip(), self.env.now.moment);
+        let life = self.ring.table.life(&to);
+        let Some(before) = life.and_then(|life| self.nat.observe(life, address, now)) else { return };
+        self.env.call(source, Message::Seen { to, address, before, padding: Vec::new() });
+        let padding = vec![0; 2 * MAX_DATAGRAM];
+        self.env.call(SocketAddr::new(address, port), Message::Seen { to, address, before, padding });
     }
 
     /// Takes in a message from a node at an address, or through others.
     fn read(&mut self, envelope: Envelope, address: Option<SocketAddr>) {
-        let Envelope { from, latest_ms, message, .. } = envelope;
+        let Envelope { from, port, latest_ms, message } = envelope;
         if from == self.me {
             // A contact may be this node itself.
             if let (Message::Ring(RingMessage::Register { life, .. }), Some(address)) = (message, address)
@@ -41,9 +59,6 @@ impl Mesh {
             return;
         }
         let now = self.env.now;
-        if let Some(address) = address {
-            self.members.note_address(from, address, now.moment);
-        }
         self.note_presence();
         self.records.note_stamp(latest_ms);
         let sender = Sender { peer: from, is_relayed: address.is_none() };
@@ -72,7 +87,7 @@ impl Mesh {
                 let answers = is_registration && self.members.answers(from);
                 self.ring.hear(sender, message, answers, &mut self.env);
             }
-            Message::Forward { to, hops, message } => self.forward(to, hops, message, address.is_some()),
+            Message::Forward { to, hops, message } => self.forward(sender, to, hops, message),
             Message::Part { message, part, parts, bytes } => {
                 if let Some(bytes) = self.parts.add((from, message), (part, parts), bytes, now.moment) {
                     let is_whole = |whole: &Envelope| !matches!(whole.message, Message::Part { .. });
@@ -84,6 +99,19 @@ impl Mesh {
             }
             Message::Barrier { barrier, objects } => self.hear_barrier(sender, barrier, objects),
             Message::Settled { barrier, reasons } => self.hear_settled(sender, barrier, reasons),
+            Message::Seen { to, address, before, padding } if to == self.me => {
+                self.env.report(Output::Seen(Sighting {
+                    address,
+                    before,
+                    is_forwarded: !padding.is_empty(),
+                }));
+            }
+            // The router forwards the port to another node.
+            Message::Seen { .. } => {}
+            Message::Fetch(token) => {
+                let at = address.map(|address| SocketAddr::new(address.ip(), port));
+                at.into_iter().for_each(|at| self.env.report(Output::Fetch(at, token)));
+            }
         }
         self.env.rumors.source = None;
     }
@@ -106,10 +134,11 @@ impl Mesh {
     }
 
     /// Takes in a message that came for this node through others, or hands it on.
-    fn forward(&mut self, to: Peer, hops: u8, message: Vec<u8>, is_direct: bool) {
+    fn forward(&mut self, hop: Sender, to: Peer, hops: u8, message: Vec<u8>) {
         if to == self.me {
             match Envelope::read(&message) {
-                Some(inner) if is_direct && !matches!(inner.message, Message::Forward { .. }) => {
+                Some(inner) if !hop.is_relayed && !matches!(inner.message, Message::Forward { .. }) => {
+                    self.nat.note_last_hop(inner.from, hop.peer, self.env.now.moment);
                     self.read(inner, None);
                 }
                 _ => self.env.drops.malformed += 1,
@@ -195,22 +224,79 @@ impl Mesh {
 
     /// Sends a message to members. If it `is_relayed`, it also goes through others, unless the member answers nobody.
     fn post(&mut self, to: &[Peer], message: Message, is_relayed: bool) {
+        let is_forwarded = matches!(message, Message::Forward { .. });
         let packed = self.envelope(message).pack(self.env.random.number());
+        let is_long = packed.iter().any(|bytes| bytes.len() > MAX_DATAGRAM);
         let me = self.me;
         for peer in to.iter().copied().filter(|peer| *peer != me) {
-            if let Some(address) = self.address(peer) {
-                self.outputs.extend(packed.iter().map(|bytes| Output::Send(address, bytes.clone())));
-            }
+            self.send_directly(peer, &packed);
+            let mut helpers = Vec::new();
             if is_relayed && self.members.answers(peer) {
-                let others = self.members.living().filter(|other| *other != peer);
-                for helper in self.env.random.choose(WAYS, others) {
-                    let Some(address) = self.address(helper) else { continue };
-                    for message in packed.iter().cloned() {
-                        let forward = self.envelope(Message::Forward { to: peer, hops: HOPS, message });
-                        let forward = forward.pack(self.env.random.number());
-                        self.outputs.extend(forward.into_iter().map(|bytes| Output::Send(address, bytes)));
-                    }
+                helpers = self.env.random.choose(WAYS, self.members.living().filter(|other| *other != peer));
+            }
+            if !is_forwarded {
+                helpers.extend(self.nat_helper(peer, is_long).filter(|helper| !helpers.contains(helper)));
+            }
+            for helper in helpers {
+                for message in packed.iter().cloned() {
+                    let forward = self.envelope(Message::Forward { to: peer, hops: HOPS, message });
+                    let forward = forward.pack(self.env.random.number());
+                    self.send_directly(helper, &forward);
                 }
+            }
+        }
+    }
+
+    /// Returns the members that hidden members keep their routers open for, without this node.
+    pub(crate) fn anchors(&self) -> Vec<Peer> {
+        let living = self.members.living().chain([self.me]).filter_map(|peer| self.ring.table.life(&peer));
+        nat::anchors(living).into_iter().filter(|anchor| *anchor != self.me).collect()
+    }
+
+    /// Returns a member to forward a message through, if NAT may block the direct route to a peer.
+    fn nat_helper(&mut self, peer: Peer, is_long: bool) -> Option<Peer> {
+        let (life, now) = (self.ring.table.life(&peer)?, self.env.now.moment);
+        let (is_hidden, is_self_hidden) = (life.hidden_behind().is_some(), self.ring.is_hidden());
+        // If both are hidden, neither can open a connection for a long message.
+        let is_open = |(address, is_fresh): (SocketAddr, bool)| {
+            is_fresh && !(is_long && is_hidden && is_self_hidden && !life.listens_at(address.ip()))
+        };
+        if self.members.address(peer, now).is_some_and(is_open) {
+            return None;
+        }
+        // A member that is still joining may not have published its router's address yet.
+        let may_be_hidden = is_hidden || is_self_hidden || !life.run.is_member;
+        let last_hop = self.nat.last_hop(peer, now).filter(|hop| may_be_hidden && self.members.answers(*hop));
+        if last_hop.is_some() || !is_hidden {
+            return last_hop;
+        }
+        let anchors = self.anchors();
+        self.env.random.choose(1, anchors).pop()
+    }
+
+    /// Sends the parts of a message to a member's address. A member behind NAT is asked to collect long parts.
+    fn send_directly(&mut self, peer: Peer, packed: &[Vec<u8>]) {
+        let Some(address) = self.address(peer) else { return };
+        let life = self.ring.table.life(&peer).filter(|life| !life.addresses.is_empty());
+        let is_translated = life.is_some_and(|life| !life.listens_at(address.ip()));
+        let is_hidden = life.is_some_and(|life| life.hidden_behind().is_some());
+        let port =
+            life.and_then(|life| life.addresses.first()).filter(|_| is_translated).map(SocketAddr::port);
+        for bytes in packed {
+            if bytes.len() <= MAX_DATAGRAM {
+                self.outputs.push(Output::Send(address, bytes.clone()));
+                continue;
+            }
+            if is_translated {
+                let token = self.env.random.bytes();
+                self.outputs.push(Output::Offer(token, bytes.clone()));
+                let invitation = self.envelope(Message::Fetch(token)).pack(0);
+                self.outputs.extend(invitation.into_iter().map(|bytes| Output::Send(address, bytes)));
+            }
+            // A machine with several addresses looks translated, too, and may run a release that collects nothing.
+            if !(is_translated && is_hidden) {
+                let listener = SocketAddr::new(address.ip(), port.unwrap_or(address.port()));
+                self.outputs.push(Output::Send(listener, bytes.clone()));
             }
         }
     }
@@ -219,7 +305,12 @@ impl Mesh {
     /// its addresses is tried.
     fn address(&mut self, peer: Peer) -> Option<SocketAddr> {
         let heard = self.members.address(peer, self.env.now.moment);
-        let told = self.ring.table.life(&peer).map(|life| life.addresses.as_slice()).unwrap_or_default();
+        let life = self.ring.table.life(&peer);
+        // The own address of a hidden member means something only behind its router.
+        let is_out_of_reach =
+            |life: &&Life| life.hidden_behind().is_some() && !self.ring.shares_router_with(life);
+        let told = life.iter().filter(|life| !is_out_of_reach(life)).flat_map(|life| &life.addresses);
+        let told: Vec<SocketAddr> = told.copied().filter(|address| address.port() != 0).collect();
         if let Some((address, is_fresh)) = heard
             && (is_fresh || told.is_empty())
         {

@@ -1,6 +1,6 @@
 //! What people see of the mesh.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tartan_model::{NodeId, NodeName};
 
@@ -45,6 +45,8 @@ pub struct MemberStatus {
     pub node: NodeId,
     /// Where it takes messages.
     pub address: Option<SocketAddr>,
+    /// The outside address of the NAT router that keeps others from opening connections to it.
+    pub behind_nat: Option<IpAddr>,
     /// Whether it lives.
     pub state: MemberState,
     /// Since when, in milliseconds since 1970; 0 if that is not known.
@@ -72,6 +74,7 @@ impl Mesh {
                 name: life.name.clone(),
                 node: life.node,
                 address: life.addresses.first().copied(),
+                behind_nat: life.hidden_behind(),
                 state,
                 since_ms,
                 owned: owned.get(peer).copied().unwrap_or_default(),

@@ -1,14 +1,15 @@
 //! Messages between members, and how they are written.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Moment;
 use crate::life::Peer;
 use crate::records::Record;
 use crate::ring::message::RingMessage;
 use crate::ring::table::Facts;
+use crate::{Moment, Token};
 
 /// The longest message in bytes. Longer ones go in parts.
 const MAX_MESSAGE: usize = 60_000;
@@ -54,6 +55,11 @@ pub(crate) enum Message {
     Barrier { barrier: u64, objects: u64 },
     /// The answer: why it has not, or nothing.
     Settled { barrier: u64, reasons: Vec<String> },
+    /// Tells `to` which address its messages come from, and which one they came from `before`. A message with `padding` is too
+    /// long for a datagram, so its arrival proves that connections to that address reach the node.
+    Seen { to: Peer, address: IpAddr, before: Option<IpAddr>, padding: Vec<u8> },
+    /// Asks a node behind NAT to open a connection and collect a long message.
+    Fetch(Token),
 }
 
 /// A message as it was read.

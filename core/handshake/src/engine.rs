@@ -150,6 +150,11 @@ impl Engine {
         }
     }
 
+    /// Repeats unanswered calls soon, because a new route to their peers may exist.
+    pub fn hurry(&mut self, now: Moment) {
+        self.peers.values_mut().filter_map(|peer| peer.dial.as_mut()).for_each(|dial| dial.hurry(now));
+    }
+
     /// Forgets the key of a peer's first contact: the next one is taken for its own.
     pub fn forget(&mut self, id: &NodeId, now: Moment) {
         self.pins.remove(id);

@@ -58,6 +58,11 @@ impl HalfOpen {
         self.0.get(key)
     }
 
+    /// Returns true if a handshake with this id has begun from any address.
+    pub(crate) fn has_id(&self, id: u64) -> bool {
+        self.0.keys().any(|(_, other)| *other == id)
+    }
+
     pub(crate) fn insert(&mut self, key: Key, entry: Entry) {
         self.0.insert(key, entry);
     }

@@ -34,8 +34,9 @@ impl Engine {
             self.counters.strangers += 1;
             return;
         }
-        // An id that is in use: a message that comes late, or again.
-        if self.ids.contains_key(&id) || self.calls_first(from, call, now) {
+        // An id that is in use: a message that comes late, again, or by a second route. A second answer would not match the
+        // caller's proof, which would then count as a wrong password.
+        if self.ids.contains_key(&id) || self.half_open.has_id(id) || self.calls_first(from, call, now) {
             return;
         }
         let needs_cookie = !is_peer || self.half_open.is_busy(ip);

@@ -30,7 +30,8 @@ pub use name::{
 };
 pub use names::Names;
 pub use node::{
-    Attachment, AttachmentKey, Endpoint, KNOWN_KINDS, NetnsPlace, Node, NotServed, Path, PathFault,
+    Attachment, AttachmentKey, Endpoint, KNOWN_KINDS, NatAddress, NetnsPlace, Node, NotServed, Path,
+    PathFault,
 };
 pub use order::Order;
 pub use pool::{

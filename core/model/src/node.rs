@@ -30,6 +30,10 @@ pub struct Node {
     /// do not know of them, and use the others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<IpAddr>,
+    /// The NAT in front of the node, as other members of a mesh observe it. There is at most one entry for each family, and
+    /// none for a family that has a configured public address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nat: Vec<NatAddress>,
     /// The underlay's MTU in bytes.
     pub mtu: Mtu,
     /// Labels from the node's configuration. Releases before 0.2 do not know of them, and pass them over.
@@ -70,10 +74,20 @@ impl Node {
         self.public_addresses.iter().copied().find(|address| Family::of(*address) == family)
     }
 
+    /// Returns the NAT that other nodes have observed for a family.
+    pub fn nat(&self, family: Family) -> Option<NatAddress> {
+        self.nat.iter().copied().find(|nat| Family::of(nat.address) == family)
+    }
+
+    /// Returns the address that NAT translates the node's own address to, whether it is configured or observed.
+    pub fn translated_address(&self, family: Family) -> Option<IpAddr> {
+        self.public_address(family).or(self.nat(family).map(|nat| nat.address))
+    }
+
     /// The address of a family that others send tunnel packets to.
     pub fn outer_address(&self, family: Family) -> Option<IpAddr> {
         let own = self.address(family)?;
-        Some(self.public_address(family).unwrap_or(own))
+        Some(self.translated_address(family).unwrap_or(own))
     }
 
     /// Every address by which the node may send or be reached.
@@ -81,6 +95,16 @@ impl Node {
         let own = self.addresses.iter().map(InterfaceAddress::address);
         own.chain(self.public_addresses.iter().copied())
     }
+}
+
+/// The outside address of the NAT router in front of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NatAddress {
+    /// The source address that other nodes see.
+    pub address: IpAddr,
+    /// True if the router forwards the node's ports, so that other nodes can open connections to it.
+    pub is_forwarded: bool,
 }
 
 /// How a node reaches a peer.

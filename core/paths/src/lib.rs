@@ -75,7 +75,7 @@ pub fn choose(
     for path in paths.iter().copied() {
         let ends = match path {
             Path::Direct => same_link(own, peer, pods),
-            Path::Vxlan => tunnel_ends(own, peer),
+            Path::Vxlan => tunnel_ends(own, peer).and_then(|ends| without_observed_nat(own, peer, ends)),
             Path::Sleeve | Path::Relay => both_sleeves(own, peer).and_then(|()| tunnel_ends(own, peer)),
         };
         let possible = ends.map(|underlay| SelectedPath { path, underlay });
@@ -85,7 +85,7 @@ pub fn choose(
                 return PathSelection { selected: Some(selected), retried, rejected };
             }
             Ok((possible, Some(reason))) => {
-                if matches!(reason, Reason::Fault { .. }) {
+                if matches!(reason, Reason::Fault { .. } | Reason::BlockedByNat { .. }) {
                     faulty.push((rejected.len(), possible));
                 }
                 reason
@@ -120,7 +120,7 @@ fn both_sleeves(own: &Node, peer: &Node) -> Result<(), Reason> {
 }
 
 /// Both ends of a tunnel: on the first family (IPv4 first) in which both nodes have an address of their own, as others
-/// see it.
+/// see it. Nodes behind the same router use their own addresses.
 ///
 /// # Errors
 /// When there is no such family, or both nodes name one address.
@@ -129,7 +129,11 @@ pub fn tunnel_ends(own: &Node, peer: &Node) -> Result<Underlay, Reason> {
     for family in Family::ALL {
         let ends = own.address(family).zip(own.outer_address(family)).zip(peer.outer_address(family));
         let Some(((local, seen), remote)) = ends else { continue };
-        if seen != remote {
+        if let Some(remote) = peer.address(family).filter(|_| are_on_one_side(own, peer, family)) {
+            return Ok(Underlay { family, local, remote });
+        }
+        // Nodes behind a carrier's NAT may share both addresses, and still reach each other through a relay.
+        if seen != remote || own.nat(family).and(peer.nat(family)).is_some() {
             return Ok(Underlay { family, local, remote });
         }
         same = Some(remote);
@@ -139,6 +143,44 @@ pub fn tunnel_ends(own: &Node, peer: &Node) -> Result<Underlay, Reason> {
         Some(address) => Reason::SameAddress { peer: name, address },
         None => Reason::NoCommonFamily { own: Families::of(own), peer: name, theirs: Families::of(peer) },
     })
+}
+
+/// Returns true if NAT translates the packets of a family between two nodes.
+pub fn is_translated(own: &Node, peer: &Node, family: Family) -> bool {
+    let has_nat = [own, peer].iter().any(|node| node.translated_address(family).is_some());
+    has_nat && !are_on_one_side(own, peer, family)
+}
+
+/// Returns true if two nodes reach each other at their own addresses, because no NAT router is between them.
+fn are_on_one_side(own: &Node, peer: &Node, family: Family) -> bool {
+    let Some((here, there)) = own.interface_address(family).zip(peer.interface_address(family)) else {
+        return false;
+    };
+    let is_one_link = here.network().contains(there.address()) && there.network().contains(here.address());
+    let is_one_side = match [own, peer].map(|node| node.translated_address(family)) {
+        [ours, theirs] if ours == theirs => true,
+        [Some(_), Some(_)] => false,
+        // The other node may not have been observed from outside, or it may be the router itself.
+        _ => own
+            .nat(family)
+            .or(peer.nat(family))
+            .is_some_and(|nat| is_one_link || [here.address(), there.address()].contains(&nat.address)),
+    };
+    is_one_side && here.address() != there.address()
+}
+
+/// VXLAN sends to a fixed port and does not reply to the source port, so it passes only NAT that was set up for it.
+fn without_observed_nat(own: &Node, peer: &Node, ends: Underlay) -> Result<Underlay, Reason> {
+    match observed_nat(own, peer, ends.family) {
+        Some(reason) => Err(reason),
+        None => Ok(ends),
+    }
+}
+
+fn observed_nat(own: &Node, peer: &Node, family: Family) -> Option<Reason> {
+    let (node, nat) = [peer, own].into_iter().find_map(|node| Some((node, node.nat(family)?)))?;
+    is_translated(own, peer, family)
+        .then(|| Reason::ObservedNat { behind: node.name.clone(), address: nat.address })
 }
 
 /// Both ends on one link, of the packets' own family if there are such, as what both nodes publish tells: each must find
@@ -177,11 +219,14 @@ fn check_link(own: &Node, peer: &Node, here: InterfaceAddress, there: InterfaceA
     let family = here.family();
     let public = [own, peer].map(|node| node.public_address(family));
     let peer_name = peer.name.clone();
+    if let Some(reason) = observed_nat(own, peer, family) {
+        return Some(reason);
+    }
     if here.address() == there.address() {
         return Some(Reason::SameAddress { peer: peer_name, address: there.address() });
     }
     match public {
-        [ours, theirs] if ours == theirs => {}
+        _ if are_on_one_side(own, peer, family) => {}
         [_, Some(address)] => return Some(Reason::Nat { behind: peer_name, address }),
         [Some(address), None] => return Some(Reason::Nat { behind: own.name.clone(), address }),
         [None, None] => {}

@@ -97,6 +97,22 @@ pub enum Reason {
         /// Its public address.
         address: IpAddr,
     },
+    /// Other nodes have observed NAT between the two, which only the sleeve passes.
+    #[error("{behind} is behind NAT at {address}")]
+    ObservedNat {
+        /// The node behind NAT.
+        behind: NodeName,
+        /// The outside address of its router.
+        address: IpAddr,
+    },
+    /// NAT blocks the sleeve. It is tried again all the time.
+    #[error("{}", blocked_by_nat(peer, *is_encrypted))]
+    BlockedByNat {
+        /// The peer.
+        peer: NodeName,
+        /// True if traffic to the peer is encrypted.
+        is_encrypted: bool,
+    },
     /// A node's agent does not carry packets itself.
     #[error("{node} has no sleeve; upgrade it, or see there why: tartan status")]
     NoSleeve {
@@ -165,7 +181,7 @@ impl Reason {
             Reason::NoNextHop { .. } => "NoNextHop",
             Reason::OtherLink { .. } => "PeerOnOtherLink",
             Reason::OneSided { .. } => "PeerSeesOtherLink",
-            Reason::Nat { .. } => "BehindNat",
+            Reason::Nat { .. } | Reason::ObservedNat { .. } | Reason::BlockedByNat { .. } => "BehindNat",
             Reason::NoSleeve { .. } => "NoSleeve",
             Reason::NoRelay { .. } => "NoRelay",
             Reason::Fault { fault: PathFault::LargePacketsLost, .. } => "PathLosesLargePackets",
@@ -175,6 +191,16 @@ impl Reason {
             Reason::NoKeys { .. } => "NoKeys",
             Reason::NoIpsec { .. } => "NoIpsec",
         }
+    }
+}
+
+fn blocked_by_nat(peer: &NodeName, is_encrypted: bool) -> String {
+    if is_encrypted {
+        format!("this node and {peer} are behind different NAT routers, which allow no direct connection")
+    } else {
+        format!(
+            "NAT is between this node and {peer}, and only encrypted traffic can follow its ports; set `encryption: required`"
+        )
     }
 }
 

@@ -29,6 +29,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
         name: name.parse().unwrap(),
         addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: mtu.try_into().unwrap(),
         labels: BTreeMap::new(),
         sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: None }),

@@ -125,8 +125,8 @@ impl Engine {
             peer.report(&mut self.events);
             peer.due = None;
             self.timers.update(at, &mut peer);
-            self.by_address.add(peer.straight().to, at);
             self.by_address.add(config.address, at);
+            self.by_address.add(peer.location.handshake_address(), at);
             peer.sessions().for_each(|session| self.by_session.add(session, at));
             config.routes.iter().for_each(|range| self.routes.add(*range, at));
             // Others would drop Ethernet frames.
@@ -135,6 +135,10 @@ impl Engine {
                 self.flooded.extend(config.gets_floods.then_some(at));
             }
             self.peers.push(peer);
+        }
+        // Peers behind one router have the same configured address, so learned addresses take precedence.
+        for (at, peer) in self.peers.iter().enumerate() {
+            peer.location.learned().into_iter().for_each(|address| self.by_address.add(address, at));
         }
     }
 
@@ -269,7 +273,7 @@ impl Engine {
         }
         let sender = self.numbered(header.source).and_then(|at| self.peers.get(at));
         // Handshakes are answered as if they came straight.
-        let from = sender.ok_or(DropReason::Stranger)?.configured();
+        let from = sender.ok_or(DropReason::Stranger)?.location.handshake_address();
         let origin = Origin { from, ecn: arrival.ecn, relay: Some(relay) };
         self.receive_frame(origin, bytes, place.start + HEADER..place.end, now, device)
     }
@@ -359,7 +363,7 @@ impl Engine {
             Some(cipher) => peer.open(cipher, header, frame)?,
         };
         if let Some(from) = straight_from {
-            if header.cipher.is_some() && peer.follow(from) {
+            if header.cipher.is_some() && peer.location.follow(from) {
                 self.by_address.add(from, at);
             }
             peer.path.on_heard(now);

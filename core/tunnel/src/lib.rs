@@ -20,6 +20,7 @@ mod frame;
 mod index;
 mod ip;
 mod join;
+mod location;
 mod loss;
 mod offload;
 mod outbox;
@@ -34,7 +35,7 @@ mod way;
 mod window;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tartan_handshake::PeerKeys;
@@ -72,6 +73,10 @@ pub struct TunnelPeer {
     /// Its datagrams may come from another address, which is then used. This needs keys: plain frames only count from
     /// `address`.
     pub is_behind_nat: bool,
+    /// True if its NAT router drops datagrams that it has not asked for. Other nodes may then be behind `address`, too.
+    pub is_hidden: bool,
+    /// True if this node must send regularly to keep its own NAT router open for the peer.
+    pub needs_keepalive: bool,
     /// The ranges that it has.
     pub routes: Vec<Cidr>,
     /// The MAC addresses that Ethernet frames reach there.
@@ -101,6 +106,8 @@ impl TunnelPeer {
         TunnelPeer {
             address,
             is_behind_nat: false,
+            is_hidden: false,
+            needs_keepalive: false,
             routes: Vec::new(),
             macs: Vec::new(),
             gets_floods: false,
@@ -112,6 +119,16 @@ impl TunnelPeer {
             cipher: Cipher::Aes256Gcm,
             requires_sealing: false,
         }
+    }
+
+    /// Returns the address that stands for this peer in handshakes. A hidden peer has no address of its own, so it gets one from
+    /// the discard prefix (RFC 6666), which the engine never sends to.
+    pub fn handshake_address(&self, id: &NodeId) -> SocketAddr {
+        if !self.is_hidden {
+            return self.address;
+        }
+        let address = (0x0100 << 112) | (u128::from_be_bytes(*id.bytes()) >> 64);
+        SocketAddr::new(Ipv6Addr::from_bits(address).into(), self.address.port())
     }
 }
 

@@ -28,6 +28,9 @@ const LOST: u32 = 4;
 const BUSY: Duration = Duration::from_millis(500);
 /// The time while none are. A NAT forgets a peer after 30 s at the earliest (RFC 4787, section 4.3, asks for more).
 const IDLE: Duration = Duration::from_secs(25);
+/// The interval between small probes from behind NAT. A router that has lost its state or changed its address drops all incoming
+/// datagrams until the next one.
+const KEEPALIVE: Duration = Duration::from_secs(2);
 /// The time until larger sizes are tried again.
 const RAISE: Duration = Duration::from_secs(60);
 /// Older answers say nothing of the present.
@@ -62,6 +65,8 @@ pub(crate) struct Path {
     echo_due: Option<Moment>,
     /// When to send one small probe, whose answer counts like such a reply.
     check_at: Option<Moment>,
+    /// When to send the next keepalive, if this node is behind NAT.
+    keepalive_at: Option<Moment>,
 }
 
 impl Path {
@@ -83,6 +88,7 @@ impl Path {
             meter: LossMeter::default(),
             echo_due: None,
             check_at: None,
+            keepalive_at: None,
         }
     }
 
@@ -113,12 +119,20 @@ impl Path {
 
     /// When [`Path::tick`] has something to do.
     pub(crate) fn due(&self) -> Moment {
-        [self.meter.due(), self.echo_due, self.check_at].into_iter().flatten().fold(self.due, Moment::min)
+        [self.meter.due(), self.echo_due, self.check_at, self.keepalive_at]
+            .into_iter()
+            .flatten()
+            .fold(self.due, Moment::min)
     }
 
     /// Returns the percentage of failed round trips if the path works but is lossy.
     pub(crate) fn loss(&self) -> Option<u8> {
         self.meter.percent()
+    }
+
+    /// Enables or disables the probes that keep this node's NAT router open for the peer.
+    pub(crate) fn set_keepalive(&mut self, is_enabled: bool, now: Moment) {
+        self.keepalive_at = is_enabled.then(|| self.keepalive_at.unwrap_or(now));
     }
 
     pub(crate) fn measure_loss(&mut self, now: Moment) {
@@ -160,6 +174,10 @@ impl Path {
 
     /// Returns the sizes to probe now.
     pub(crate) fn tick(&mut self, now: Moment) -> Vec<u16> {
+        if let Some(at) = self.keepalive_at.as_mut().filter(|at| **at <= now) {
+            *at = now + KEEPALIVE;
+            if self.is_alive == Some(true) { self.on_link_control(now) } else { self.begin_by(now) }
+        }
         if self.echo_due.take_if(|due| *due <= now).is_some() {
             self.meter.start(now);
             self.begin_by(now);
@@ -195,7 +213,8 @@ impl Path {
     /// Begins a round at once, as the way may be another one, or the peer understand more than before.
     pub(crate) fn retry(&mut self, limit: u16, now: Moment) {
         if limit != self.limit {
-            *self = Path { is_alive: self.is_alive, ..Path::new(limit, now) };
+            *self =
+                Path { is_alive: self.is_alive, keepalive_at: self.keepalive_at, ..Path::new(limit, now) };
         }
         self.asked.clear();
         self.due = now;
@@ -287,7 +306,10 @@ impl Path {
     }
 
     fn next_sizes(&self) -> Vec<u16> {
-        let mut sizes = if self.lost > 0 || self.is_alive.is_none() {
+        let mut sizes = if self.is_alive == Some(false) && self.keepalive_at.is_some() {
+            // Between two NAT routers this state is permanent, so it must be cheap.
+            vec![SMALLEST.min(self.limit)]
+        } else if self.lost > 0 || self.is_alive.is_none() {
             [SMALLEST, BASE, self.limit].map(|size| size.min(self.limit)).to_vec()
         } else if self.is_searching() {
             let gap = self.ceiling - 1 - self.size;

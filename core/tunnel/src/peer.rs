@@ -12,6 +12,7 @@ use tartan_probe::EchoKind;
 use crate::cut::Outgoing;
 use crate::fragment;
 use crate::frame::{HEADER, Header, Kind, Label};
+use crate::location::Location;
 use crate::path::Path;
 use crate::probe::{self, Probe};
 use crate::seal::{Opener, Sealer, first_counter};
@@ -34,11 +35,7 @@ pub(crate) struct Peer {
     relay_search_at: Moment,
     /// What the timers know of it.
     pub(crate) due: Option<Moment>,
-    /// Where it should be.
-    configured: SocketAddr,
-    /// Where frames are sent.
-    address: SocketAddr,
-    is_behind_nat: bool,
+    pub(crate) location: Location,
     requires_sealing: bool,
     gets_floods: bool,
     is_fallback: bool,
@@ -85,9 +82,7 @@ impl Peer {
             asked: Vec::new(),
             relay_search_at: now,
             due: None,
-            configured: config.address,
-            address: config.address,
-            is_behind_nat: config.is_behind_nat,
+            location: Location::new(&id, config),
             requires_sealing: config.requires_sealing,
             gets_floods: config.gets_floods,
             is_fallback: config.is_fallback,
@@ -102,10 +97,7 @@ impl Peer {
 
     /// Takes over what the configuration says. `random` is new for each call.
     pub(crate) fn configure(&mut self, config: &TunnelPeer, settings: &Settings, random: u64, now: Moment) {
-        let has_moved = self.configured != config.address;
-        if has_moved {
-            (self.configured, self.address) = (config.address, config.address);
-        }
+        let has_moved = self.location.configure(&self.id, config);
         let has_new_keys = self.sealer.keys() != config.keys.as_ref().map(|keys| &keys.send);
         if has_new_keys {
             self.sealer = sealer(&self.id, config, settings, now);
@@ -120,7 +112,7 @@ impl Peer {
             // Packets took another path until now, which has just failed. This one may do so, too, or carry only smaller ones.
             self.path.begin_by(now);
         }
-        self.is_behind_nat = config.is_behind_nat;
+        self.path.set_keepalive(config.needs_keepalive, now);
         self.requires_sealing = config.requires_sealing;
         self.gets_floods = config.gets_floods;
         self.is_fallback = config.is_fallback;
@@ -159,12 +151,7 @@ impl Peer {
 
     /// Where datagrams from this node go that are not passed on by others.
     pub(crate) fn straight(&self) -> Way {
-        Way::straight(self.address)
-    }
-
-    /// Where its own datagrams should come from.
-    pub(crate) fn configured(&self) -> SocketAddr {
-        self.configured
+        Way::straight(self.location.current())
     }
 
     /// The node that passes datagrams on to it, if one does.
@@ -238,7 +225,7 @@ impl Peer {
 
     /// Whether a plain frame is this peer's. `from` is None if another node has passed it on.
     pub(crate) fn accepts_plain(&self, header: &Header, from: Option<SocketAddr>) -> Result<(), DropReason> {
-        let is_from_here = from.is_none_or(|from| from == self.configured);
+        let is_from_here = from.is_none_or(|from| from == self.location.configured());
         if header.source != node_number(&self.id) || !is_from_here {
             return Err(DropReason::Stranger);
         }
@@ -255,15 +242,6 @@ impl Peer {
         let mut openers = self.openers.iter_mut().flatten();
         let opener = openers.find(|opener| opener.keys().spi == header.destination);
         opener.ok_or(DropReason::Stranger)?.open(cipher, header, frame)
-    }
-
-    /// A frame that only it can have sealed came straight from an address. Returns whether it is reached there from now on.
-    pub(crate) fn follow(&mut self, from: SocketAddr) -> bool {
-        let has_moved = self.is_behind_nat && self.address != from;
-        if has_moved {
-            self.address = from;
-        }
-        has_moved
     }
 
     /// Adds what has changed since the last report.

@@ -26,6 +26,9 @@ pub const MAX_MESSAGE: usize = 64 << 10;
 /// A moment: the time since a fixed one before everything else.
 pub type Moment = Duration;
 
+/// A random name for a message that waits to be collected.
+pub type Token = [u8; 16];
+
 /// What went through the sockets since they were opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
@@ -151,6 +154,20 @@ impl Sockets {
             self.traffic.sent_bytes += message.len() as u64;
         }
         is_sent
+    }
+
+    /// Keeps a message for a few seconds, until a node that cannot accept connections collects it with [`Sockets::fetch`].
+    pub fn offer(&mut self, token: Token, message: Vec<u8>, now: Moment) {
+        let length = message.len();
+        if length <= MAX_MESSAGE && self.streams.offer(token, message, now) {
+            self.traffic.sent += 1;
+            self.traffic.sent_bytes += length as u64;
+        }
+    }
+
+    /// Collects a message that another node offers. [`Sockets::receive`] returns it, unless it is lost.
+    pub fn fetch(&mut self, from: SocketAddr, token: &Token, now: Moment) {
+        self.streams.fetch(from, token, now);
     }
 
     /// What went through.

@@ -1,7 +1,11 @@
 //! Long messages: each a connection of its own, with four bytes of length before the message.
+//!
+//! A node behind NAT cannot accept connections. It opens one itself and sends a token, and the reply is the message that was offered
+//! under that token.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
+use std::mem;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -10,7 +14,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::{MAX_MESSAGE, Moment};
+use crate::{MAX_MESSAGE, Moment, Token};
 
 /// How many connections others may have open here, and how many of them one address.
 const MAX_INCOMING: usize = 128;
@@ -19,6 +23,8 @@ const MAX_OF_ONE: usize = 16;
 /// address would close the oldest for the newest.
 const MAX_OUTGOING: usize = 128;
 const MAX_TO_ONE: usize = MAX_OF_ONE / 2;
+/// How many messages may wait to be collected.
+const MAX_OFFERS: usize = 256;
 /// How long a message may take.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How many connections may wait to be accepted, and how many are accepted at a time.
@@ -38,9 +44,18 @@ pub(crate) struct Streams {
     /// The oldest first.
     incoming: VecDeque<Incoming>,
     outgoing: Vec<Outgoing>,
+    /// Messages that wait to be collected, the oldest first.
+    offers: VecDeque<Offer>,
     /// Nothing is accepted before.
     accept_at: Option<Moment>,
     crowded_out: u64,
+}
+
+#[derive(Debug)]
+struct Offer {
+    token: Token,
+    message: Vec<u8>,
+    until: Moment,
 }
 
 #[derive(Debug)]
@@ -49,6 +64,8 @@ struct Incoming {
     from: IpAddr,
     /// What has come, length included.
     bytes: Vec<u8>,
+    /// True if this node opened the connection to collect a message.
+    is_reply: bool,
     until: Moment,
 }
 
@@ -60,6 +77,8 @@ struct Outgoing {
     /// What is left to be sent begins at `sent`.
     bytes: Vec<u8>,
     sent: usize,
+    /// True if the bytes are a token, so that a message comes back.
+    expects_reply: bool,
     until: Moment,
 }
 
@@ -119,12 +138,29 @@ impl Streams {
 
     /// Begins to send a message; returns false if too many are on their way, or if the kernel refuses.
     pub(crate) fn send(&mut self, to: SocketAddr, message: &[u8], now: Moment) -> bool {
-        let Ok(length) = u32::try_from(message.len()) else { return false };
+        self.begin(Outgoing::new(to, message, now), now)
+    }
+
+    /// Keeps a message for the node that presents this token; returns false if too many wait.
+    pub(crate) fn offer(&mut self, token: Token, message: Vec<u8>, now: Moment) -> bool {
+        self.offers.retain(|offer| now < offer.until);
+        let has_room = self.offers.len() < MAX_OFFERS;
+        if has_room {
+            self.offers.push_back(Offer { token, message, until: now + PATIENCE });
+        }
+        has_room
+    }
+
+    /// Begins to collect a message that another node offers.
+    pub(crate) fn fetch(&mut self, from: SocketAddr, token: &Token, now: Moment) -> bool {
+        self.begin(Outgoing { expects_reply: true, ..Outgoing::new(from, token, now) }, now)
+    }
+
+    fn begin(&mut self, mut outgoing: Outgoing, now: Moment) -> bool {
+        let to = outgoing.to;
         if self.outgoing.len() >= MAX_OUTGOING {
             return false;
         }
-        let bytes = [length.to_be_bytes().as_slice(), message].concat();
-        let mut outgoing = Outgoing { to, stream: None, bytes, sent: 0, until: now + PATIENCE };
         if self.connections_to(to.ip()) < MAX_TO_ONE && !outgoing.connect(now) {
             return false;
         }
@@ -133,7 +169,9 @@ impl Streams {
     }
 
     fn connections_to(&self, address: IpAddr) -> usize {
+        let replies = self.incoming.iter().filter(|it| it.is_reply && it.from == address);
         self.outgoing.iter().filter(|it| it.stream.is_some() && it.to.ip() == address).count()
+            + replies.count()
     }
 
     /// The position of a message whose turn it is now.
@@ -157,18 +195,39 @@ impl Streams {
         if self.accept_at.is_none() {
             self.accept(now);
         }
-        self.outgoing.retain_mut(|connection| now < connection.until && connection.write() == Progress::Open);
-        self.connect_waiting(now);
-        let mut received = Vec::new();
-        self.incoming.retain_mut(|connection| match connection.read() {
-            Progress::Open => now < connection.until,
-            Progress::Done(message) => {
-                received.push((SocketAddr::new(connection.from, 0), message));
-                false
+        self.offers.retain(|offer| now < offer.until);
+        for mut connection in mem::take(&mut self.outgoing).into_iter().filter(|it| now < it.until) {
+            match (connection.write(), connection.expects_reply) {
+                (Progress::Open, _) => self.outgoing.push(connection),
+                (Progress::Done(()), true) => {
+                    let (from, until) = (connection.to.ip(), now + PATIENCE);
+                    let reply = |stream| Incoming { stream, from, bytes: Vec::new(), is_reply: true, until };
+                    self.incoming.extend(connection.stream.map(reply));
+                }
+                (Progress::Done(()) | Progress::Failed, _) => {}
             }
-            Progress::Failed => false,
-        });
+        }
+        let mut received = Vec::new();
+        for mut connection in mem::take(&mut self.incoming) {
+            let from = SocketAddr::new(connection.from, 0);
+            match connection.read() {
+                Progress::Open if now < connection.until => self.incoming.push_back(connection),
+                Progress::Done(message) => match self.take_offer(&message) {
+                    Some(offer) => {
+                        let reply = Outgoing::new(from, &offer.message, now);
+                        self.outgoing.push(Outgoing { stream: Some(connection.stream), ..reply });
+                    }
+                    None => received.push((from, message)),
+                },
+                Progress::Open | Progress::Failed => {}
+            }
+        }
+        self.connect_waiting(now);
         received
+    }
+
+    fn take_offer(&mut self, token: &[u8]) -> Option<Offer> {
+        self.offers.remove(self.offers.iter().position(|offer| offer.token == token)?)
     }
 
     fn accept(&mut self, now: Moment) {
@@ -191,7 +250,13 @@ impl Streams {
             if stream.set_nonblocking(true).is_ok() {
                 self.make_room(from.ip());
                 let until = now + PATIENCE;
-                self.incoming.push_back(Incoming { stream, from: from.ip(), bytes: Vec::new(), until });
+                self.incoming.push_back(Incoming {
+                    stream,
+                    from: from.ip(),
+                    bytes: Vec::new(),
+                    is_reply: false,
+                    until,
+                });
             }
         }
     }
@@ -236,6 +301,12 @@ impl Incoming {
 }
 
 impl Outgoing {
+    /// The message must have at most [`MAX_MESSAGE`] bytes.
+    fn new(to: SocketAddr, message: &[u8], now: Moment) -> Outgoing {
+        let bytes = [(message.len() as u32).to_be_bytes().as_slice(), message].concat();
+        Outgoing { to, stream: None, bytes, sent: 0, expects_reply: false, until: now + PATIENCE }
+    }
+
     /// Begins; returns false if the kernel refuses.
     fn connect(&mut self, now: Moment) -> bool {
         (self.stream, self.until) = (connect(self.to).ok(), now + PATIENCE);
@@ -256,6 +327,9 @@ impl Outgoing {
                 }
                 Err(_) => return Progress::Failed,
             }
+        }
+        if self.expects_reply {
+            return Progress::Done(());
         }
         match stream.read(&mut [0]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Progress::Open,

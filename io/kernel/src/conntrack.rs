@@ -13,6 +13,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Connection;
 use tartan_dataplane::policy::{Epoch, MARK_MASK};
 
+use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages, ack_result};
 use crate::sockets::TcpSockets;
 use crate::wire::{self, Attributes, address, octets};
@@ -186,7 +187,7 @@ impl Conntrack {
     pub(crate) fn open() -> Result<Conntrack, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
+        buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
         Ok(Conntrack { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }

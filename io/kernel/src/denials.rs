@@ -11,6 +11,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Denial;
 
+use crate::buffers;
 use crate::nft::LOG_GROUP;
 use crate::nft::uapi::*;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages, ack_result};
@@ -50,7 +51,7 @@ impl DenialLog {
     pub fn open() -> Result<DenialLog, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
+        buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
         let mut log = DenialLog { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN), lost: 0 };
         log.bind_group()?;

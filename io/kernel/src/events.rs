@@ -9,10 +9,10 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use nix::sys::socket::{setsockopt, sockopt};
 use tartan_dataplane::{ForeignLink, Key, Notice, Route, Row, Sysctl, SysctlKey};
 use tartan_model::{Family, IfName};
 
+use crate::buffers;
 use crate::marks::PROTOCOL;
 use crate::read::{LinkInfo, LinkSummary, Links, interface_address, route_key};
 use crate::route_dependencies::RouteDependencies;
@@ -76,7 +76,7 @@ impl Listener {
     /// Subscribes to multicast groups of any netlink protocol.
     pub(crate) fn open_on(protocol: isize, groups: &[u32]) -> Result<Listener, KernelError> {
         let socket = rtnl::socket(protocol).map_err(KernelError::Socket)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+        buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE)
             .map_err(|e| KernelError::Socket(e.into()))?;
         for group in groups {
             socket.add_membership(*group).map_err(KernelError::Socket)?;

@@ -10,6 +10,7 @@
 
 mod announce;
 mod apply;
+pub mod buffers;
 mod conntrack;
 mod denials;
 mod echo;

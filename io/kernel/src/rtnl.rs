@@ -19,6 +19,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use thiserror::Error;
 
+use crate::buffers;
 use crate::{KernelError, netns};
 
 /// Maximum number of requests per send. Their replies must fit the receive buffer.
@@ -190,7 +191,7 @@ impl Rtnl {
 
     fn connect(protocol: isize) -> Result<Rtnl, KernelError> {
         let socket = socket(protocol).map_err(KernelError::Socket)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+        buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE)
             .map_err(|e| KernelError::Socket(e.into()))?;
         // The kernel replies during the send call, so this timeout expires only if a reply was dropped for lack of
         // memory.

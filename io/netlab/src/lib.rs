@@ -14,6 +14,7 @@ pub mod label;
 pub mod machine;
 pub mod matrix;
 pub mod names;
+pub mod nat;
 pub mod network;
 pub mod node;
 pub mod parallel;

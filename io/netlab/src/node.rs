@@ -7,21 +7,25 @@ use tartan_kernel::netns;
 use crate::down::{end_processes, remove_folder};
 use crate::error::{gather, require_root};
 use crate::names::{LabName, LabNode};
+use crate::nat::{self, Behind, NatRouter};
 use crate::programs::Programs;
 use crate::state::{self, NodeState, State};
+use crate::wire::Layout;
 use crate::{agent, cni, fault, machine, pod, up, wire};
 
 /// Adds a node, and waits until it and the others have found each other.
 ///
 /// # Errors
 /// When the name is taken, or the agent does not come up; nothing of the node is left then.
-pub fn add(lab: &LabName, name: &LabNode, programs: &Programs) -> Result<()> {
+pub fn add(lab: &LabName, name: &LabNode, behind: Option<&Behind>, programs: &Programs) -> Result<()> {
     require_root()?;
-    let node = claim(lab, name)?;
+    let (node, new_router) = claim(lab, name, behind)?;
     let state = state::load(lab)?;
-    let other = state.nodes.iter().find(|other| other.name != *name).map(|other| other.address);
-    let store = state.store.settings(lab, state.underlay, other)?;
-    let made = up::prepare(lab, &node, state.layout(), &store, programs)
+    let contact = state.nodes.iter().find(|other| other.name != *name && other.behind.is_none());
+    let store = state.store.settings(lab, state.underlay, contact.map(|other| other.address))?;
+    let made = new_router
+        .map_or(Ok(()), |router| nat::create(&state, &router))
+        .and_then(|()| up::prepare(lab, &node, state.layout(), &store, programs))
         .and_then(|()| agent::start(lab, name, programs))
         .with_context(|| format!("node {name}"))
         .and_then(|()| wait_for_all(&state));
@@ -69,12 +73,15 @@ pub fn reboot(lab: &LabName, name: &LabNode, programs: &Programs) -> Result<()> 
     }
     let netns = lab.netns(name.as_str());
     end_processes(std::slice::from_ref(&netns))?;
-    wire::unplug(lab, node.index, state.layout())?;
+    match &node.behind {
+        Some(router) => wire::unplug_behind(lab, node.index, router.as_str())?,
+        None => wire::unplug(lab, node.index, state.layout())?,
+    }
     netns::remove(&netns)?;
     // What is kept in memory is gone, too.
     remove_folder(&lab.files(name).directory().join(tartan_kernel::PROGRAMS))?;
     machine::reboot(lab, name)?;
-    wire::plug(lab, name.as_str(), node.index, state.layout())?;
+    plug(lab, node, state.layout())?;
     agent::start(lab, name, programs)?;
     wait_for_all(&state::load(lab)?)
 }
@@ -103,13 +110,25 @@ pub fn wait_for_all(state: &State) -> Result<()> {
     Ok(())
 }
 
-fn claim(lab: &LabName, name: &LabNode) -> Result<NodeState> {
+/// Creates a node's namespace, and plugs it into the wire or into its NAT router.
+pub(crate) fn plug(lab: &LabName, node: &NodeState, layout: Layout) -> Result<()> {
+    match &node.behind {
+        Some(router) => wire::plug_behind(lab, node.name.as_str(), node.index, router.as_str(), layout),
+        None => wire::plug(lab, node.name.as_str(), node.index, layout),
+    }
+}
+
+/// Records a new node, and returns it with its NAT router if that is new, too.
+fn claim(lab: &LabName, name: &LabNode, behind: Option<&Behind>) -> Result<(NodeState, Option<NatRouter>)> {
     state::change(lab, |state| {
-        let index = state.take_number(name)?;
-        let address = state.layout().node_address(index)?.address();
-        let node = NodeState { name: name.clone(), index, address };
+        let new_router = behind.map(|behind| nat::claim(state, behind)).transpose()?.flatten();
+        let (index, layout) = (state.take_number(name)?, state.layout());
+        let address =
+            if behind.is_some() { layout.private_address(index) } else { layout.node_address(index) }?;
+        let behind = behind.map(|behind| behind.router.clone());
+        let node = NodeState { name: name.clone(), index, address: address.address(), behind };
         state.nodes.push(node.clone());
-        Ok(node)
+        Ok((node, new_router))
     })
 }
 
@@ -126,6 +145,7 @@ fn clear(lab: &LabName, name: &LabNode) -> Result<()> {
             Ok(())
         }),
         fault::forget_node(lab, name),
+        nat::remove_unused(lab),
     ];
     gather("cannot clear it away", results)
 }

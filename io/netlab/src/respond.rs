@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{setsockopt, sockopt};
 use tartan_model::PodName;
 
 use crate::wire::has_ipv6;
+use tartan_kernel::buffers;
 
 /// The ports that every pod answers on.
 pub const PORTS: [u16; 2] = [80, 81];
@@ -63,7 +63,7 @@ impl Responder {
                 UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}/udp"))?;
             datagrams.set_nonblocking(true)?;
             // A responder that has no turn for a while loses nothing: 4 MiB are thousands of small datagrams.
-            setsockopt(&datagrams, sockopt::RcvBufForce, &BACKLOG)?;
+            buffers::set_receive_buffer(&datagrams, BACKLOG)?;
             responder.listeners.push(listener);
             responder.datagrams.push(datagrams);
         }

@@ -16,6 +16,7 @@ use tartan_model::{ContainerId, Family, NetworkName, PodName};
 use crate::error::Usage;
 use crate::fault::Fault;
 use crate::names::{LabName, LabNode};
+use crate::nat::NatRouter;
 use crate::router::Router;
 use crate::store::LabStore;
 use crate::wire::{self, Layout};
@@ -60,6 +61,9 @@ pub struct State {
     /// The routers beside its nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<Router>,
+    /// The NAT routers in front of some nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nat_routers: Vec<NatRouter>,
     /// Its pods.
     pub pods: Vec<PodState>,
     /// The faults that stand.
@@ -76,6 +80,9 @@ pub struct NodeState {
     pub index: u32,
     /// Its address on the wire.
     pub address: IpAddr,
+    /// The NAT router that it is behind. Its address is then on that router's private link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behind: Option<LabNode>,
 }
 
 /// Where a node or router is plugged in.
@@ -147,11 +154,21 @@ impl State {
             let link = self.layout().link_by(router.index, router.uplink);
             return Ok(vec![Interface { link, port: wire::port(router.index), number: 0 }]);
         }
+        if let Some(router) = self.nat_routers.iter().find(|router| router.name == *name) {
+            let link = self.layout().link_of(router.index);
+            return Ok(vec![Interface { link, port: wire::port(router.index), number: 0 }]);
+        }
         let node = self.nodes.iter().find(|node| node.name == *name).with_context(|| {
-            let routers = self.routers.iter().map(|router| router.name.to_string());
+            let routers = self.router_names().map(ToString::to_string);
             let names = [self.node_list()].into_iter().chain(routers).collect::<Vec<_>>().join(", ");
             Usage(format!("lab {}: there is no node or router {name}; there are {names}", self.name))
         })?;
+        if let Some(router) = &node.behind {
+            bail!(Usage(format!(
+                "lab {}: {name} is not on the wire; name its NAT router {router}",
+                self.name
+            )));
+        }
         let interface = |number| Interface {
             link: self.layout().link_by(node.index, number),
             port: wire::port_of(node.index, number),
@@ -193,7 +210,7 @@ impl State {
     /// When one has that name, or there were as many as there can be.
     pub(crate) fn take_number(&mut self, name: &LabNode) -> Result<u32> {
         let (lab, nodes) = (&self.name, self.nodes.iter().map(|node| &node.name));
-        if nodes.chain(self.routers.iter().map(|router| &router.name)).any(|other| other == name) {
+        if nodes.chain(self.router_names()).any(|other| other == name) {
             bail!(Usage(format!("lab {lab}: there is a node or router {name} already; take another name")));
         }
         if self.next_index >= MAX_NODES {
@@ -201,6 +218,14 @@ impl State {
         }
         self.next_index += 1;
         Ok(self.next_index - 1)
+    }
+
+    /// Returns the names of the BGP routers and the NAT routers.
+    pub(crate) fn router_names(&self) -> impl Iterator<Item = &LabNode> {
+        self.routers
+            .iter()
+            .map(|router| &router.name)
+            .chain(self.nat_routers.iter().map(|router| &router.name))
     }
 
     fn node_list(&self) -> String {

@@ -54,6 +54,9 @@ pub struct NodeRow {
     pub name: LabNode,
     /// Its address on the wire.
     pub address: IpAddr,
+    /// The NAT router that it is behind.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub behind_nat: Option<LabNode>,
     /// Whether its agent answers and says that it is healthy.
     pub healthy: bool,
     /// Its agent's process; none if it does not run.
@@ -99,6 +102,7 @@ pub fn status(lab: &LabName) -> Result<LabStatus> {
     let nodes = state.nodes.iter().zip(&answers).map(|(node, answer)| NodeRow {
         name: node.name.clone(),
         address: node.address,
+        behind_nat: node.behind.clone(),
         healthy: answer.healthy,
         pid: agent::pid(lab, &node.name).map(nix::unistd::Pid::as_raw),
     });
@@ -110,8 +114,9 @@ pub fn status(lab: &LabName) -> Result<LabStatus> {
 fn row(name: LabName) -> Result<LabRow> {
     let places: Vec<Place> = namespaces(&name)?.iter().filter_map(|netns| name.place(netns)).collect();
     // Without the lab's file a router looks like a node.
-    let routers = state::load(&name).map(|state| state.routers).unwrap_or_default();
-    let is_router = |place: &str| routers.iter().any(|router| router.name.as_str() == place);
+    let state = state::load(&name).ok();
+    let is_router =
+        |place: &str| state.iter().flat_map(State::router_names).any(|name| name.as_str() == place);
     let nodes = places.iter().filter(|place| matches!(place, Place::Node(node) if !is_router(node))).count();
     let pods = places.iter().filter(|place| matches!(place, Place::Pod(_))).count();
     Ok(LabRow { name, nodes, pods })

@@ -154,7 +154,7 @@ impl Building<'_> {
     fn nodes(&self) -> Result<Vec<NodeState>> {
         let node = |index| {
             let address = self.layout().node_address(index)?.address();
-            Ok(NodeState { name: LabNode::numbered(index + 1), index, address })
+            Ok(NodeState { name: LabNode::numbered(index + 1), index, address, behind: None })
         };
         (0..self.options.nodes).map(node).collect()
     }
@@ -175,6 +175,7 @@ impl Building<'_> {
             next_index: self.options.nodes,
             nodes: nodes.to_vec(),
             routers: Vec::new(),
+            nat_routers: Vec::new(),
             pods: Vec::new(),
             faults: Vec::new(),
         })?;
@@ -271,7 +272,7 @@ pub(crate) fn prepare(
     store: &str,
     programs: &Programs,
 ) -> Result<()> {
-    wire::plug(lab, node.name.as_str(), node.index, layout)?;
+    crate::node::plug(lab, node, layout)?;
     agent::configure(lab, &node.name, store)?;
     cni::configure(lab, &node.name, programs)
 }

@@ -29,6 +29,9 @@ const FORWARDING: [&str; 2] = ["ipv4/ip_forward", "ipv6/conf/all/forwarding"];
 /// The most links of a wire.
 pub const MAX_LINKS: u8 = 8;
 
+/// The link number that stands for the private link of a NAT router. All routers use the same addresses there, as in homes.
+const PRIVATE_LINK: u8 = u8::MAX - 1;
+
 /// What a wire is like.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
@@ -76,6 +79,11 @@ impl Layout {
         self.address_on(self.link_of(index), index)
     }
 
+    /// Returns the address of a node behind a NAT router.
+    pub(crate) fn private_address(self, index: u32) -> Result<InterfaceAddress> {
+        self.address_on(PRIVATE_LINK, index)
+    }
+
     /// The address that a node would have on a link.
     ///
     /// # Errors
@@ -99,6 +107,7 @@ impl Layout {
 
     fn network(self, link: u8) -> Result<Cidr> {
         Ok(match self.underlay {
+            Family::Ipv4 if link == PRIVATE_LINK => "192.168.0.0/16".into(),
             Family::Ipv4 => format!("172.{}.0.0/16", 30 - link.min(MAX_LINKS)),
             Family::Ipv6 => format!("fd00:30:0:{link}::/64"),
         }
@@ -149,6 +158,29 @@ pub(crate) fn plug_router(lab: &LabName, router: &str, index: u32, uplink: u8, l
     let router = namespace(&lab.netns(router))?;
     let plug = Plug { link: layout.link_by(index, uplink), port: port(index), interface: INTERFACE.into() };
     plug.connect(wire.as_fd(), router.as_fd(), index, 0, layout)
+}
+
+/// Creates the namespace of a NAT router, with its private link, and plugs it into the wire.
+pub(crate) fn plug_nat_router(lab: &LabName, name: &str, index: u32, layout: Layout) -> Result<()> {
+    plug_router(lab, name, index, 0, layout)?;
+    let router = open(&lab.netns(name))?;
+    netns::run_in(router.as_fd(), forward)??;
+    let gateways =
+        layout.by_family().map(|layout| layout.router(PRIVATE_LINK)).collect::<Result<Vec<_>>>()?;
+    add_bridge(router.as_fd(), PRIVATE_LINK, &gateways)
+}
+
+/// Creates the namespace of a node, and plugs it into the private link of a NAT router.
+pub(crate) fn plug_behind(lab: &LabName, node: &str, index: u32, router: &str, layout: Layout) -> Result<()> {
+    let (router, node) = (open(&lab.netns(router))?, namespace(&lab.netns(node))?);
+    let plug = Plug { link: PRIVATE_LINK, port: port(index), interface: INTERFACE.into() };
+    plug.connect(router.as_fd(), node.as_fd(), index, 0, layout)
+}
+
+/// Takes a node off the private link of a NAT router.
+pub(crate) fn unplug_behind(lab: &LabName, index: u32, router: &str) -> Result<()> {
+    Rtnl::open_in(open(&lab.netns(router))?.as_fd())?.delete_link(&link(&port(index))?)?;
+    Ok(())
 }
 
 /// Takes a node off the wire, and its interfaces with that.

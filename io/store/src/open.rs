@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::sys::stat::{Mode, SFlag, mknod};
 use nix::sys::statfs::statfs;
 use nix::unistd::{AccessFlags, access};
-use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
+use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior, ffi};
 
 use crate::database::{Database, FileId, Session, level};
 use crate::lease::{BOOT_ID, boot_id};
@@ -101,6 +101,11 @@ const APPLICATION_ID: i32 = 0x5452_544e;
 /// The schema that this program writes.
 const SCHEMA: i32 = 1;
 
+/// SQLite keeps the index of the write-ahead log in a file, so that processes can share the database. If the disk has no space for
+/// that file, the exclusive variant keeps the index in memory and locks other processes out (sqlite.org/vfs.html).
+const SHARED_VFS: &str = "unix";
+const EXCLUSIVE_VFS: &str = "unix-excl";
+
 /// How long to wait for another process that writes.
 const BUSY: Duration = Duration::from_secs(5);
 
@@ -151,8 +156,12 @@ pub(crate) fn open(path: &Path, clock: Clock) -> Result<Database, OpenError> {
 fn open_file(path: PathBuf, clock: Clock) -> Result<Database, OpenError> {
     let metadata = fs::metadata(&path).map_err(|source| system(&path, source))?;
     let boot = boot_id().map_err(|source| system(Path::new(BOOT_ID), source))?;
-    let mut connection = connect(&path)?;
-    recognize(&connection, &path)?;
+    let mut connection = match connect(&path, SHARED_VFS) {
+        Err(OpenError::Sqlite { source, .. }) if lacks_space_for_index(&source) => {
+            connect(&path, EXCLUSIVE_VFS)
+        }
+        connection => connection,
+    }?;
     probe(&connection, &path, metadata.len())?;
     prepare(&mut connection).map_err(|source| sqlite(&path, source))?;
     recognize(&connection, &path)?;
@@ -214,9 +223,15 @@ fn network_filesystem(magic: u32) -> Option<&'static str> {
     NETWORK_FILESYSTEMS.iter().find(|(known, _)| *known == magic).map(|(_, name)| *name)
 }
 
-fn connect(path: &Path) -> Result<Connection, OpenError> {
+fn lacks_space_for_index(error: &rusqlite::Error) -> bool {
+    let code = error.sqlite_error().map(|error| error.extended_code);
+    matches!(code, Some(ffi::SQLITE_IOERR_SHMSIZE | ffi::SQLITE_IOERR_SHMOPEN))
+}
+
+fn connect(path: &Path, vfs: &str) -> Result<Connection, OpenError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(path, flags).map_err(|source| sqlite(path, source))?;
+    let connection =
+        Connection::open_with_flags_and_vfs(path, flags, vfs).map_err(|source| sqlite(path, source))?;
     connection.busy_timeout(BUSY).map_err(|source| sqlite(path, source))?;
     // SQLite opens for reading only, without a word, what it may not write.
     if connection.is_readonly("main").map_err(|source| sqlite(path, source))? {
@@ -224,6 +239,7 @@ fn connect(path: &Path) -> Result<Connection, OpenError> {
         let errno = access(path, AccessFlags::W_OK).err().unwrap_or(Errno::EACCES);
         return Err(system(path, errno.into()));
     }
+    recognize(&connection, path)?;
     Ok(connection)
 }
 

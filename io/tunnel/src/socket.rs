@@ -11,6 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tartan_tunnel::Datagrams;
 
 use crate::TunnelError;
+use tartan_kernel::buffers;
 
 /// Room for datagrams that wait, in bytes. The usual 200 KB hold three super-packets.
 const ROOM: usize = 8 << 20;
@@ -48,8 +49,8 @@ impl DatagramSocket {
         setsockopt(&socket, sockopt::ReusePort, &is_shared)?;
         // The address may come later.
         setsockopt(&socket, sockopt::IpFreebind, &true)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &ROOM)?;
-        setsockopt(&socket, sockopt::SndBufForce, &ROOM)?;
+        buffers::set_receive_buffer(&socket, ROOM)?;
+        buffers::set_send_buffer(&socket, ROOM)?;
         socket.bind(&address.into())?;
         let socket = UdpSocket::from(socket);
         let state = DatagramSocket::prepare(&socket)?;
@@ -81,7 +82,8 @@ impl DatagramSocket {
     /// Sends datagrams. Returns false if they are too large for the link. Any other error loses them, as the way may do, too.
     pub(crate) fn send(&mut self, datagrams: &Datagrams<'_>) -> bool {
         let is_train = datagrams.bytes.len() > datagrams.size;
-        let is_cut_by_kernel = is_train && self.state.max_gso_segments() > 1;
+        let could_segment = self.state.max_gso_segments() > 1;
+        let is_cut_by_kernel = is_train && could_segment;
         let mut sent = if is_train && !is_cut_by_kernel {
             self.send_each(datagrams)
         } else {
@@ -90,12 +92,15 @@ impl DatagramSocket {
         // The card cannot cut them, or something else is wrong: until Linux 6.14 too large ones are the same error.
         if is_cut_by_kernel && matches!(errno(&sent), Some(libc::EINVAL | libc::EIO)) {
             sent = self.send_each(datagrams);
-            if sent.is_err()
-                && let Ok(state) = DatagramSocket::prepare(&self.socket)
-            {
-                // It was not the card, which the old state would not use again.
-                self.state = state;
-            }
+        }
+        // quinn-udp disables segmentation for good after any such error, also for a single datagram to a blackhole route. That is
+        // right only if the same datagrams passed one by one.
+        if sent.is_err()
+            && could_segment
+            && self.state.max_gso_segments() == 1
+            && let Ok(state) = DatagramSocket::prepare(&self.socket)
+        {
+            self.state = state;
         }
         errno(&sent) != Some(libc::EMSGSIZE)
     }

@@ -143,7 +143,7 @@ impl Agents {
     pub fn adopt(&self, node: &LabNode, index: u32) -> Result<()> {
         let address = Layout::plain(Family::Ipv4).node_address(index)?.address();
         state::change(self.name(), |state| {
-            state.nodes.push(NodeState { name: node.clone(), index, address });
+            state.nodes.push(NodeState { name: node.clone(), index, address, behind: None });
             Ok(())
         })?;
         self.start_agent(node)
@@ -196,6 +196,7 @@ impl Agents {
         let (lab, layout) = (self.name(), Layout::plain(Family::Ipv4));
         let node = |index: u32| -> Result<NodeState> {
             Ok(NodeState {
+                behind: None,
                 name: LabNode::numbered(index),
                 index,
                 address: layout.node_address(index)?.address(),
@@ -217,6 +218,7 @@ impl Agents {
             next_index,
             nodes: nodes.clone(),
             routers: Vec::new(),
+            nat_routers: Vec::new(),
             pods: Vec::new(),
             faults: Vec::new(),
         })?;

@@ -1,7 +1,11 @@
 //! A router that translates between a node and the wire.
 
+use std::os::fd::AsRawFd;
 use std::process::Command;
 
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+
+use crate::inside;
 use crate::{Lab, run_command};
 
 impl Lab {
@@ -35,5 +39,39 @@ impl Lab {
              ip netns exec {nat} sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'"
         );
         run_command(Command::new("sh").args(["-c", &script])).ok();
+    }
+
+    /// Makes a NAT router forget all connections, as a restart does.
+    pub fn flush_router(&self, router: &str) {
+        // A netlink header with IPCTNL_MSG_CT_DELETE and NLM_F_REQUEST | NLM_F_ACK, and an empty `nfgenmsg`.
+        let request =
+            [&20_u32.to_ne_bytes()[..], &0x0102_u16.to_ne_bytes(), &5_u16.to_ne_bytes(), &[0; 12]].concat();
+        let open = || {
+            socket(
+                AddressFamily::Netlink,
+                SockType::Raw,
+                SockFlag::SOCK_CLOEXEC,
+                SockProtocol::NetlinkNetFilter,
+            )
+        };
+        let socket = inside(&self.netns(router), open).expect("a netlink socket");
+        send(socket.as_raw_fd(), &request, MsgFlags::empty()).expect("the request is sent");
+        let mut answer = [0; 64];
+        recv(socket.as_raw_fd(), &mut answer, MsgFlags::empty()).expect("an answer");
+        assert_eq!(answer.get(16..20), Some(&[0; 4][..]), "the kernel flushes the table");
+    }
+
+    /// Runs a shell script on a router, or on the lab's wire.
+    #[track_caller]
+    pub fn on_router(&self, router: &str, script: &str) {
+        run_command(Command::new("ip").args([
+            "netns",
+            "exec",
+            &self.netns_name(router),
+            "sh",
+            "-ec",
+            script,
+        ]))
+        .ok();
     }
 }

@@ -165,6 +165,11 @@ const ROWS: &[Row] = &[
     row("habits::docker_26", "names, published ports and networks with Docker 26").needs(kernels::run),
     row("habits::docker_28", "names, published ports and networks with Docker 28, from Debian sid"),
     row("habits::podman_5", "names, published ports and networks with podman 5").needs(kernels::run),
+    row("mesh::thirty_agents_join_at_once", "30 agents join a mesh at once and reach a full matrix"),
+    row(
+        "mesh::policies_cost_about_the_same_as_with_sqlite",
+        "the CPU time of 2,000 policies in a mesh and with SQLite",
+    ),
     row("runtimes::reboot", "a machine with Docker is rebooted").needs(kernels::run),
     row("runtimes::debian_13_reboot", "the same with Docker and podman on Debian 13").needs(kernels::run),
     row("archive", "the static archive runs a lab without the checkout; builds for about 12 minutes")
@@ -277,7 +282,8 @@ mod tests {
     fn every_test_of_the_program_soak_has_a_row() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../lab/scenarios/tests").join(SOAK);
         for file in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-            let text = fs::read_to_string(&file).unwrap();
+            let text =
+                fs::read_to_string(if file.is_dir() { file.join("mod.rs") } else { file.clone() }).unwrap();
             for test in text.split("#[test]").skip(1) {
                 let name = test.split_once("fn ").unwrap().1.split('(').next().unwrap();
                 let path = match file.file_stem().unwrap().to_str().unwrap() {

@@ -53,7 +53,7 @@ Examples:
 
 Passwords and keys are not printed: first copy their files, and name them in /etc/tartan/tartand.toml there.")]
 pub(crate) struct Join {
-    /// The cluster's store, or gossip://HOST[:PORT][,…] with some of its machines
+    /// Machines of a mesh, as [gossip://]HOST[:PORT][,…], or the URL of the cluster's store
     #[arg(value_name = "URL")]
     pub(crate) store: Option<String>,
     /// Give up the mesh that this machine is in; its pods keep their addresses

@@ -150,6 +150,7 @@ fn what_a_node_publishes_is_defined() {
         name: "n1".parse().unwrap(),
         addresses: vec!["192.0.2.1/24".parse().unwrap()],
         public_addresses: vec!["198.51.100.1".parse().unwrap()],
+        nat: Vec::new(),
         mtu: Mtu::ETHERNET,
         labels: labels.clone(),
         sleeve: Some(SleeveEnd { port: SleeveEnd::PORT, key: Some(PublicKey::from_bytes([7; 32])) }),

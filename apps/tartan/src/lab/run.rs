@@ -11,6 +11,7 @@ use tartan_netlab::exec::{self, NotStarted};
 use tartan_netlab::fault::Fault;
 use tartan_netlab::matrix::{self, Question};
 use tartan_netlab::names::LabName;
+use tartan_netlab::nat::Behind;
 use tartan_netlab::pod::{self, NewPod};
 use tartan_netlab::programs::Programs;
 use tartan_netlab::router::NewRouter;
@@ -132,8 +133,9 @@ fn take_down(lab: LabName, all: bool, show: Show) -> Result<()> {
 
 fn change_nodes(lab: &LabName, verb: NodeVerb, show: Show) -> Result<()> {
     match verb {
-        NodeVerb::Add { node } => {
-            node::add(lab, &node, &Programs::find()?)?;
+        NodeVerb::Add { node, behind_nat, random_ports } => {
+            let behind = behind_nat.map(|router| Behind { router, has_random_ports: random_ports });
+            node::add(lab, &node, behind.as_ref(), &Programs::find()?)?;
             let row = status::status(lab)?.nodes.into_iter().find(|row| row.name == node);
             show.node_added(&row.with_context(|| format!("node {node} is gone already"))?)
         }

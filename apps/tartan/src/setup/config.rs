@@ -83,9 +83,14 @@ impl AgentConfig {
             .map_err(|error| Usage(format!("{}: {}", self.path.display(), error.message())))
     }
 
+    /// Returns the path of the password by which nodes encrypt.
+    pub(super) fn password_file(&self) -> Result<PathBuf> {
+        Ok(self.keys()?.password_file.unwrap_or_else(|| secret::CLUSTER_PASSWORD.into()))
+    }
+
     /// Makes the password by which nodes encrypt, unless there is one; returns its file then.
     pub(super) fn make_password(&self) -> Result<Option<PathBuf>> {
-        let file = self.keys()?.password_file.unwrap_or_else(|| secret::CLUSTER_PASSWORD.into());
+        let file = self.password_file()?;
         if file.exists() {
             return Ok(None);
         }

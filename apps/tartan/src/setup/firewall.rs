@@ -7,7 +7,7 @@ use tartan_kernel::dropping_input_chains;
 use tartan_model::Encryption;
 use tartan_objects::network::{Network, Vxlan};
 
-use super::MESH_PORT;
+use super::mesh_join::MESH_PORT;
 
 /// The port of the sleeve and of handshakes unless the configuration names another.
 const SLEEVE_PORT: u16 = 8473;

@@ -79,7 +79,7 @@ fn underlay_target(world: &World, peer: &Node, family: Family) -> Option<ProbeTa
         path: Path::Direct,
         local: own.address(family)?,
         // Behind NAT it would be the router that answers.
-        remote: peer.address(family).filter(|_| peer.public_address(family).is_none())?,
+        remote: peer.address(family).filter(|_| peer.translated_address(family).is_none())?,
         full: own.mtu,
         device: None,
         underlay: None,

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use tartan_handshake::PasswordFile;
@@ -26,6 +27,19 @@ impl Passwords {
         self.known.as_ref()
     }
 
+    /// Returns a warning if every user of this machine can read the file.
+    pub(crate) fn exposure(&self) -> Option<String> {
+        let permits_others =
+            |path: &Path, bit: u32| path.metadata().is_ok_and(|it| it.permissions().mode() & bit != 0);
+        let mut folders = self.path.ancestors().skip(1);
+        let is_exposed =
+            permits_others(&self.path, 0o004) && folders.all(|folder| permits_others(folder, 0o001));
+        let path = self.path.display();
+        is_exposed.then(|| {
+            format!("every user of this machine can read the password; restrict it: chmod 600 {path}")
+        })
+    }
+
     /// Why the file could not be used when it was last read.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
@@ -38,7 +52,9 @@ impl Passwords {
                 if self.known.as_ref().is_some_and(|known| *known != file) {
                     info!("the passwords in {} have changed", self.path.display());
                 }
-                self.known = Some(file);
+                if self.known.replace(file).is_none() {
+                    self.exposure().iter().for_each(|warning| warn!("{warning}"));
+                }
                 None
             }
             Err(error) => {

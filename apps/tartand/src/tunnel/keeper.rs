@@ -132,7 +132,13 @@ impl Keeper {
                     self.look_at.get_or_insert(now + LOOK);
                 }
             }
-            Event::Alive(peer) => self.note(peer, |status| status.path.fault = None),
+            Event::Alive(peer) => {
+                self.note(peer, |status| status.path.fault = None);
+                // This peer can now relay handshakes to peers behind NAT.
+                if self.setup.peers.values().any(|peer| peer.is_hidden) {
+                    self.engine.iter_mut().for_each(|engine| engine.hurry(now));
+                }
+            }
             Event::Silent(peer) => self.note(peer, |status| status.path.fault = Some(PathFault::NoAnswer)),
             Event::PathMtu(peer, size) => {
                 self.note(peer, |status| status.path.mtu = Mtu::try_from(u32::from(size)).ok());
@@ -255,7 +261,7 @@ impl Keeper {
         let Some(engine) = &mut self.engine else { return };
         for (id, peer) in &self.setup.peers {
             let config = peer.key.map(|key| PeerConfig {
-                address: Some(peer.address),
+                address: Some(tunnel_peer(peer, self.setup.encryption, None).handshake_address(id)),
                 published: Some(key),
                 encryption: self.setup.encryption,
             });
@@ -289,6 +295,8 @@ fn tunnel_peer(peer: &SleevePeer, encryption: Encryption, protection: Option<&Pr
     TunnelPeer {
         address: peer.address,
         is_behind_nat: peer.is_behind_nat,
+        is_hidden: peer.is_hidden,
+        needs_keepalive: peer.needs_keepalive,
         routes: peer.blocks.clone(),
         macs: peer.macs.clone(),
         gets_floods: peer.gets_floods,
@@ -341,6 +349,8 @@ mod tests {
                 let peer = SleevePeer {
                     address: address(other),
                     is_behind_nat: false,
+                    is_hidden: false,
+                    needs_keepalive: false,
                     key: Some(identities[other].public()),
                     blocks: vec![format!("10.244.{other}.0/24").parse().unwrap()],
                     ipsec_from: None,

@@ -52,7 +52,7 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
             full: paths::pod_mtu(world, network).map_or(whole, |mtu| mtu.min(whole)),
             device,
             underlay: Some((path.underlay.local, path.underlay.remote))
-                .filter(|_| peer.public_address(path.underlay.family).is_none()),
+                .filter(|(_, remote)| peer.address(path.underlay.family) == Some(*remote)),
         })
     };
     let retried = routes.retried.iter().map(|RetriedPath { path, .. }| {

@@ -32,6 +32,12 @@ pub struct SleevePeer {
     pub address: SocketAddr,
     /// True if the peer's datagrams may arrive from a different address.
     pub is_behind_nat: bool,
+    /// True if a NAT router in front of the peer drops datagrams that the peer has not asked for.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
+    /// True if this node must send regularly to keep its own NAT router open for the peer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_keepalive: bool,
     /// The peer's public key, or `None` if the peer cannot encrypt.
     pub key: Option<PublicKey>,
     /// The peer's blocks in all networks.
@@ -86,7 +92,8 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
         return None;
     }
     // ESP has no ports, so a NAT router cannot distinguish the nodes behind it.
-    let has_nat = [own, peer].iter().any(|node| node.public_address(underlay.family).is_some());
+    let has_nat = tartan_paths::is_translated(own, peer, underlay.family);
+    let is_hidden = |node: &Node| has_nat && node.nat(underlay.family).is_some_and(|nat| !nat.is_forwarded);
     let is_vxlan_encrypted =
         paths::is_encrypted_to(world, peer) && end.key.is_some() && !world.networks.vxlan_ports().is_empty();
     let ipsec_from = Some(underlay.local).filter(|_| is_vxlan_encrypted && !has_nat);
@@ -94,7 +101,9 @@ fn sleeve_peer(world: &World, own: &Node, peer: &Node) -> Option<SleevePeer> {
     let fails = |path| world.peers.path_state(peer, path).fault.is_some();
     Some(SleevePeer {
         address: SocketAddr::new(underlay.remote, end.port.get()),
-        is_behind_nat: peer.public_address(underlay.family).is_some(),
+        is_behind_nat: has_nat && peer.translated_address(underlay.family).is_some(),
+        is_hidden: is_hidden(peer),
+        needs_keepalive: is_hidden(own),
         key: end.key,
         blocks: networks.flat_map(|network| world.ipam.served_blocks(network, &peer.id)).collect(),
         ipsec_from,

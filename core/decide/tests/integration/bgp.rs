@@ -16,6 +16,7 @@ fn node(number: u8) -> Node {
         name: format!("n{number}").parse().unwrap(),
         addresses: vec![format!("172.30.0.{number}/16").parse().unwrap()],
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
         labels: BTreeMap::from([("rack".into(), format!("r{}", number.div_ceil(2)))]),
         sleeve: None,

@@ -145,8 +145,7 @@ fn docker_subnet_must_match_pool() {
     assert_eq!(query::docker_subnets(&world), [subnet("10.0.0.0/16"), subnet("fd00::/56")]);
     assert_eq!(
         query::subnet_network(&world, &subnet("10.9.0.0/16")).unwrap_err().to_string(),
-        "10.9.0.0/16 is no pool of a ClusterNetwork; name the network's pool: docker network create -d tartan --ipam-driver \
-         tartan --ipv6 --subnet 10.0.0.0/16 --subnet fd00::/56 NAME"
+        "10.9.0.0/16 is no pool of a ClusterNetwork; create a network with it first: tartan network create NAME --pool 10.9.0.0/16"
     );
     // An IPv6-only network offers no subnets, because Docker would still request an IPv4 pool.
     let mut network = world.networks.get(&"default".parse().unwrap()).unwrap().clone();
@@ -469,11 +468,11 @@ fn container_routes_coexist_with_docker_routes() {
             Row::Route(route) => Some(route.metric),
             _ => None,
         });
-        assert_eq!(metrics.collect::<BTreeSet<_>>(), BTreeSet::from([1]), "Docker's routes take precedence");
-        reported
+        (reported, metrics.collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>())
     };
-    assert_eq!(add("td0", "default", "10.0.0.2"), ["0.0.0.0/0", "10.0.0.0/16"]);
-    assert_eq!(add("td1", "other", "10.1.0.2"), ["10.1.0.0/16"]);
+    // Docker's own routes have the metric 0 and take precedence.
+    assert_eq!(add("td0", "default", "10.0.0.2"), (vec!["0.0.0.0/0".into(), "10.0.0.0/16".into()], vec![1]));
+    assert_eq!(add("td1", "other", "10.1.0.2"), (vec!["10.1.0.0/16".into()], vec![2]));
 }
 
 /// podman sets up a container's networks in an arbitrary order that changes with each start.

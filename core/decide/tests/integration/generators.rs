@@ -47,6 +47,7 @@ pub(crate) fn node(n: u8, families: &[u8]) -> Node {
         name: format!("n{n}").parse().unwrap(),
         addresses: families.iter().map(|family| address(n, *family)).collect(),
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: Mtu::try_from(1500).unwrap(),
         labels: BTreeMap::new(),
         sleeve: Some(sleeve(n.is_multiple_of(2))),

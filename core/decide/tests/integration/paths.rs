@@ -28,6 +28,7 @@ fn node(n: u8, addresses: &[&str]) -> Node {
         name: format!("n{n}").parse().unwrap(),
         addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
         labels: BTreeMap::new(),
         sleeve: None,

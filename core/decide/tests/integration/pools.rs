@@ -24,6 +24,7 @@ fn node(number: u8, address: &str) -> Node {
         name: format!("n{number}").parse().unwrap(),
         addresses: vec![address.parse().unwrap()],
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
         labels: BTreeMap::new(),
         sleeve: None,

@@ -32,6 +32,7 @@ fn node(n: u8) -> Node {
         name: format!("n{n}").parse().unwrap(),
         addresses: vec![format!("172.30.0.{n}/16").parse().unwrap()],
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: 1500.try_into().unwrap(),
         labels: BTreeMap::new(),
         sleeve: Some(SLEEVE),

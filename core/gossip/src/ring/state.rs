@@ -169,6 +169,16 @@ impl Ring {
         self.addresses.first().map_or(0, SocketAddr::port)
     }
 
+    /// Returns true if this node is behind a NAT router that forwards no port to it.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.addresses.iter().any(|address| address.port() == 0)
+    }
+
+    /// Returns true if a member has published one of this node's addresses, as members behind the same router do.
+    pub(crate) fn shares_router_with(&self, life: &Life) -> bool {
+        self.addresses.iter().any(|own| life.has_address(own.ip()))
+    }
+
     /// Whether this node has an address of the same family.
     pub(crate) fn has_family_of(&self, address: &SocketAddr) -> bool {
         self.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4())

@@ -98,6 +98,7 @@ mod tests {
                 name: "n1".parse().unwrap(),
                 addresses: Vec::new(),
                 public_addresses: Vec::new(),
+                nat: Vec::new(),
                 mtu: Mtu::ETHERNET,
                 labels: written.labels().clone(),
                 sleeve: None,

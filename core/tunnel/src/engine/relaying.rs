@@ -47,9 +47,14 @@ impl Engine {
 
     /// Sends a datagram of a handshake. To a peer that does not answer it also goes through other nodes.
     pub fn send_handshake(&mut self, to: SocketAddr, datagram: &[u8]) {
-        self.outbox.push(to, 0, datagram);
-        let Some(peer) = self.by_address.find(to).and_then(|at| self.peers.get(at)) else { return };
-        if !peer.may_be_relayed() || peer.path.lost() == 0 {
+        let peer = self.by_address.find(to).and_then(|at| self.peers.get(at));
+        // Any other address is the source of a handshake that arrived directly.
+        let Some(peer) = peer.filter(|peer| peer.location.handshake_address() == to) else {
+            return self.outbox.push(to, 0, datagram);
+        };
+        let straight = peer.location.for_handshakes();
+        straight.into_iter().for_each(|to| self.outbox.push(to, 0, datagram));
+        if !peer.may_be_relayed() || peer.path.lost() == 0 && straight.is_some() {
             return;
         }
         let known = self.detour(peer);
@@ -98,7 +103,8 @@ impl Engine {
         let is_other = |relay: &&Peer| relay.id != peer.id && Some(relay.id) != peer.relay();
         let mut relays: Vec<&Peer> =
             self.peers.iter().filter(is_other).filter(|relay| relay.passes_on()).collect();
-        relays.sort_by_key(|relay| (!relay.reaches(peer), relay.path.round_trip()));
+        relays
+            .sort_by_key(|relay| (!relay.reaches(peer), relay.location.is_hidden(), relay.path.round_trip()));
         relays
     }
 

@@ -29,6 +29,9 @@ impl Peer {
     /// is the way by the node that passes datagrams on.
     pub(crate) fn probes(&mut self, through: Option<Way>, now: Moment) -> (Vec<Sent>, bool) {
         let (mut is_lost, sizes) = tick(&mut self.path, now);
+        if is_lost && self.path.is_alive() == Some(false) {
+            self.location.on_silence();
+        }
         let mut probes = self.ask(&sizes, self.token, &self.straight(), now);
         if let Some((mut detour, way)) = self.detour.take().zip(through) {
             let (is_detour_lost, sizes) = tick(&mut detour.path, now);

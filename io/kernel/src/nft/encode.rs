@@ -226,6 +226,7 @@ pub(super) fn expressions(statement: &Statement) -> Vec<Attributes> {
         }
         Statement::Notrack => vec![Attributes::default().text(NFTA_EXPR_NAME, "notrack")],
         Statement::Masquerade(ports) => masquerade(*ports),
+        Statement::MasqueradeKeepingPort => vec![expression("masq", Attributes::default())],
         Statement::ToThisHost => vec![destination_type(), compare(NFT_CMP_EQ, &RTN_LOCAL.to_ne_bytes())],
         Statement::Redirect(family, map, fields) => dnat(*family, map, fields),
         Statement::RedirectTo(address) => {

@@ -4,13 +4,13 @@
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_sys::Socket;
-use nix::sys::socket::{setsockopt, sockopt};
 use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Notice, Row};
 
 use super::uapi::*;
 use super::{docker, elements, policy, socket};
 use crate::KernelError;
+use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
 
 /// Size of the receive buffer, in which notifications wait until they are read.
@@ -48,7 +48,7 @@ pub(crate) struct OwnPortIds {
 impl Listener {
     pub(crate) fn open() -> Result<Listener, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE)
+        buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE)
             .map_err(|e| KernelError::Socket(e.into()))?;
         socket.add_membership(NFNLGRP_NFTABLES).map_err(KernelError::Socket)?;
         Ok(Listener { socket, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })

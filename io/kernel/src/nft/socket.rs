@@ -9,6 +9,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::nftables::TableFamily;
 
 use super::uapi::*;
+use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages, ack_result};
 use crate::wire::{self, Attributes};
 use crate::{KernelError, Refused};
@@ -68,8 +69,8 @@ impl Nftables {
     pub fn open() -> Result<Nftables, KernelError> {
         let socket = rtnl::netfilter_socket().map_err(KernelError::Socket)?;
         let failed = |errno: nix::errno::Errno| KernelError::Socket(errno.into());
-        setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_SIZE).map_err(failed)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_SIZE).map_err(failed)?;
+        buffers::set_send_buffer(&socket, SEND_BUFFER_SIZE).map_err(failed)?;
+        buffers::set_receive_buffer(&socket, RECEIVE_BUFFER_SIZE).map_err(failed)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(10)).map_err(failed)?;
         Ok(Nftables { socket, sequence: 0, buffer: Vec::with_capacity(MAX_DATAGRAM_LEN) })
     }

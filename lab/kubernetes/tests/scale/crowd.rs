@@ -91,6 +91,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         name: name.parse()?,
         addresses: vec![Layout::plain(Family::Ipv4).node_address(FIRST_INDEX + number)?],
         public_addresses: Vec::new(),
+        nat: Vec::new(),
         mtu: Mtu::ETHERNET,
         labels: owner.labels().clone(),
         sleeve: None,

@@ -10,10 +10,12 @@
 mod forgotten;
 mod kills;
 mod moves;
+mod nat;
 mod openvswitch;
 mod partition;
 mod policy;
 mod relay;
+mod robustness;
 mod segment;
 
 use tartan_scenarios::Lab;

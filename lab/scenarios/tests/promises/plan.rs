@@ -5,6 +5,7 @@ use std::fmt;
 use tartan_scenarios::Chance;
 
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+pub(crate) const NAT: &str = "home";
 /// How many steps a plan has, before everything is healed.
 const STEPS: usize = 6;
 const ENCRYPTIONS: [&str; 4] = ["off", "preferred", "required", "required"];
@@ -29,6 +30,8 @@ pub(crate) struct Setup {
     pub(crate) has_host_firewall: bool,
     pub(crate) has_router: bool,
     pub(crate) denial: Denial,
+    /// True if `n3` is behind the NAT router [`NAT`].
+    pub(crate) has_nat: bool,
 }
 
 /// The policy that keeps the denied clients from the server.
@@ -58,6 +61,8 @@ pub(crate) enum Step {
     ForeignRoutes(&'static str),
     /// The BGP router announces each pod's address.
     AnnouncePods,
+    /// The NAT router forgets its connections.
+    FlushNat,
     SetEncryption(&'static str),
     SetPaths(&'static str),
     Heal,
@@ -66,7 +71,12 @@ pub(crate) enum Step {
 impl Plan {
     pub(crate) fn new(seed: u64) -> Plan {
         let mut chance = Chance::new(seed);
-        let setup = Setup::new(&mut chance);
+        let mut setup = Setup::new(&mut chance);
+        if seed % 10 == 9 {
+            // Only an encrypted mesh with the sleeve passes NAT.
+            setup =
+                Setup { store: "gossip", encryption: "required", has_router: false, has_nat: true, ..setup };
+        }
         let mut steps: Vec<Step> = Vec::new();
         while steps.len() < STEPS {
             let step = setup.any_step(&mut chance, 7000 + steps.len() as u16);
@@ -91,6 +101,7 @@ impl Setup {
             paths: any_paths(chance, preset),
             encryption: pick(chance, &ENCRYPTIONS),
             has_host_firewall: chance.below(3) == 0,
+            has_nat: false,
             has_router: preset == "calico" && chance.below(3) > 0,
             denial: pick(chance, &[Denial::Ingress, Denial::CalicoIngress, Denial::CalicoEgress]),
         }
@@ -99,16 +110,18 @@ impl Setup {
     /// The agent of `n1` always runs, and has room on its disk: every `apply` runs there.
     fn any_step(&self, chance: &mut Chance, port: u16) -> Step {
         let other = pick(chance, &NODES[1..]);
+        let plug = |node| if self.has_nat && node == "n3" { NAT } else { node };
         match chance.below(16) {
             0..4 => Step::ClosePort(port),
             4 => Step::Kill(other),
             5 => Step::Stop(other),
             6 => Step::Restart(pick(chance, &NODES)),
-            7 => pick(chance, &[Step::Partition("n1", other), Step::Partition("n2", "n3")]),
+            7 => pick(chance, &[Step::Partition("n1", plug(other)), Step::Partition("n2", plug("n3"))]),
             8 => Step::BlockUdp(pick(chance, &[8472, 8473, 8474])),
             9 | 10 => Step::FillDisk(other),
             11 if self.has_router => Step::AnnouncePods,
             11 | 12 => Step::ForeignRoutes(pick(chance, &NODES)),
+            13 if self.has_nat => Step::FlushNat,
             13 => Step::SetEncryption(pick(chance, &ENCRYPTIONS)),
             14 => Step::SetPaths(any_paths(chance, self.preset)),
             _ => Step::Heal,

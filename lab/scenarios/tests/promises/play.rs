@@ -12,7 +12,7 @@ use tartan_scenarios::policies::{add_pods, only_from};
 use tartan_scenarios::{Lab, Run, Small, Wire, holds_within, programs, run_command};
 
 use crate::packets::{Pod, forge};
-use crate::plan::{Denial, NODES, Plan, Setup, Step};
+use crate::plan::{Denial, NAT, NODES, Plan, Setup, Step};
 use crate::reports::Reports;
 use crate::{TIMEOUT, apply, network_with, on_lab, with_file};
 
@@ -216,6 +216,7 @@ impl Play {
             }
             Step::ForeignRoutes(node) => self.add_foreign_routes(node),
             Step::AnnouncePods => announce(lab, self.pods.values().flat_map(|pod| pod.addresses.clone())),
+            Step::FlushNat => lab.flush_router(NAT),
             Step::SetEncryption(encryption) => {
                 let Some(run) = self.change_network("encryption", encryption.into()) else { return };
                 let is_confirmed = run.code == 0 && named(&run).is_empty();
@@ -264,8 +265,9 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
     let changes_encryption = steps.iter().any(|step| matches!(step, Step::SetEncryption(_)));
     let Setup { preset, store, family, attachment, paths, encryption, .. } = setup;
     let programs = env::var_os("TARTAN_PROMISE_PROGRAMS").map_or_else(programs, PathBuf::from);
+    let nodes = if setup.has_nat { "--nodes 2 --set encryption=required" } else { "--nodes 3" };
     let options =
-        format!("--preset {preset} --store {store} --family {family} --nodes 3 --pods 1 --set policy=true");
+        format!("--preset {preset} --store {store} --family {family} {nodes} --pods 1 --set policy=true");
     let (attachment, paths) = (format!("attachment={attachment}"), format!("paths={paths}"));
     let options: Vec<&str> = options.split(' ').chain(["--set", &attachment, "--set", &paths]).collect();
     // Without a tunnel, IPv6 of pods needs IPv6 between the nodes.
@@ -273,6 +275,11 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
         *family == "dual" && (setup.paths == "[direct]" || steps.contains(&Step::SetPaths("[direct]")));
     let options = [options.as_slice(), if needs_both { &["--underlay", "dual"] } else { &[] }].concat();
     let lab = Lab::by(&programs, &format!("t-seed{seed}"), &options);
+    if setup.has_nat {
+        let ports = if seed % 20 == 9 { " --random-ports" } else { "" };
+        on_lab(&lab, &format!("node add n3 --behind-nat {NAT}{ports}"));
+        on_lab(&lab, "pod add p3 --node n3");
+    }
     for node in NODES {
         let has_password =
             fs::read_to_string(lab.file(node, "tartand.toml")).unwrap().contains("password_file");

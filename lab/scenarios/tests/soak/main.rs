@@ -9,6 +9,7 @@
 
 mod habits;
 mod installed;
+mod mesh;
 mod runtimes;
 
 use std::collections::BTreeMap;

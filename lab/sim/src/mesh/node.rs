@@ -224,6 +224,8 @@ impl MeshNode {
                 }
                 self.happenings.push(Happening::Answered(ticket, answer));
             }
+            // The simulated network has no NAT, so these only follow a change of address.
+            Output::Offer(..) | Output::Fetch(..) | Output::Seen(_) => {}
             Output::NameTaken(_) => self.happenings.push(Happening::NameTaken),
             Output::LoanAsked { loan, .. } => self.happenings.push(Happening::LoanAsked(loan)),
             Output::LoanEnded { address, .. } => self.happenings.push(Happening::LoanEnded(address)),

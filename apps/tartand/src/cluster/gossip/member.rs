@@ -10,12 +10,12 @@ use std::time::Duration;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{Left, LeftBlock};
 use tartan_decide::{Claim, Loan, Update};
-use tartan_gossip::{Answer, Input, Mesh, Moment, Now, Output, Refusal, Sealer};
+use tartan_gossip::{Answer, Input, Mesh, Moment, Now, Output, Refusal, Sealer, published_addresses};
 use tartan_io_gossip::Sockets;
-use tartan_model::{AttachmentKey, Cidr, Family, NetworkName, Node, NodeId};
+use tartan_model::{AttachmentKey, Cidr, NetworkName, Node, NodeId};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_store::EntryKey;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use crate::cluster::entry::{encode, update};
 use crate::cluster::gossip::backlog::Entry;
@@ -23,6 +23,7 @@ use crate::cluster::gossip::blocks::{
     Pools, block_of, number_of, numbers_of, owner_of, pods_of, used_by, wanted_number,
 };
 use crate::cluster::gossip::files::Files;
+use crate::cluster::gossip::nat::{OwnNat, is_local};
 use crate::cluster::gossip::outage::Outage;
 use crate::cluster::{BarrierId, ClusterCommand, ClusterEvent, EventSink, LeaveDecision, Unconfirmed};
 use crate::reply::{Reply, failure};
@@ -46,6 +47,7 @@ pub(super) struct Member {
     waiting: BTreeMap<u64, Waiting>,
     last_ticket: u64,
     pools: Pools,
+    nat: OwnNat,
     /// The addresses of own pods in blocks of others, as the mesh was told.
     guests: BTreeSet<(u16, IpAddr)>,
     /// Records that are not understood, by key.
@@ -90,8 +92,12 @@ pub(super) fn clock(moment: Moment) -> Now {
 
 impl Member {
     /// Takes part in a mesh.
-    pub(super) fn new(node: NodeId, port: u16, mut mesh: Mesh) -> Member {
-        let steps = mesh.take_outputs().into_iter().map(Step::Output).collect();
+    pub(super) fn new(node: NodeId, port: u16, mut mesh: Mesh, now: Moment) -> Member {
+        let published = mesh.record(&EntryKey::Node(node).to_string());
+        let published = published.and_then(|value| serde_json::from_slice::<Node>(value).ok());
+        let nat = published.map(|node| OwnNat::restore(&node, now)).unwrap_or_default();
+        let first = Step::Report(ClusterEvent::Update(Update::Nat(nat.addresses())));
+        let steps = [first].into_iter().chain(mesh.take_outputs().into_iter().map(Step::Output)).collect();
         Member {
             node,
             port,
@@ -102,6 +108,7 @@ impl Member {
             waiting: BTreeMap::new(),
             last_ticket: 0,
             pools: Pools::default(),
+            nat,
             guests: BTreeSet::new(),
             unreadable: BTreeMap::new(),
             is_synced: false,
@@ -128,8 +135,6 @@ impl Member {
     pub(super) fn receive(&mut self, from: SocketAddr, sealed: &[u8], now: Moment) -> bool {
         let Some(sealer) = &self.sealer else { return true };
         let Some(message) = sealer.open(sealed) else { return false };
-        // A connection does not tell where its sender listens.
-        let from = if from.port() == 0 { SocketAddr::new(from.ip(), self.port) } else { from };
         self.handle(Input::Message(from, message), now);
         true
     }
@@ -214,7 +219,7 @@ impl Member {
                 is_holding && matches!(EntryKey::parse(key), Some(EntryKey::Block(..)))
             }
             Step::Output(Output::LoanAsked { .. } | Output::LoanEnded { .. }) => true,
-            Step::Output(_) => false,
+            Step::Output(_) | Step::Report(ClusterEvent::Update(Update::Nat(_))) => false,
             Step::Report(_) | Step::Tell(_) => true,
         }
     }
@@ -227,7 +232,7 @@ impl Member {
         if self.outage.is_some() {
             self.mesh.set_disk_failing(true);
             // The mesh wrote these before it knew. Any message may get lost.
-            self.steps.retain(|step| !matches!(step, Step::Output(Output::Send(..))));
+            self.steps.retain(|step| !matches!(step, Step::Output(Output::Send(..) | Output::Offer(..))));
         }
     }
 
@@ -245,6 +250,14 @@ impl Member {
                     outside.sockets.send(to, &sealer.seal(&message), now);
                 }
             }
+            Output::Offer(token, message) => {
+                if let Some(sealer) = &mut self.sealer {
+                    outside.sockets.offer(token, sealer.seal(&message), now);
+                }
+            }
+            Output::Fetch(from, token) => outside.sockets.fetch(from, &token, now),
+            Output::Seen(sighting) if is_local(sighting.address) => {}
+            Output::Seen(sighting) => self.change_nat(|nat| nat.note(sighting, now)),
             Output::Record(key, value) => self.note_record(&key, value.as_deref(), outside.events),
             Output::Synced => {
                 self.is_synced = true;
@@ -331,10 +344,29 @@ impl Member {
     }
 
     fn publish_node(&mut self, node: &Node, now: Moment) {
-        let addresses = Family::ALL.into_iter().filter_map(|family| node.outer_address(family));
-        let addresses = addresses.map(|address| SocketAddr::new(address, self.port)).collect();
-        self.handle(Input::Addresses(addresses), now);
-        self.put(&EntryKey::Node(node.id), Some(encode(node)), now);
+        self.change_nat(|nat| nat.set_node(node));
+        let node = Node { nat: self.nat.addresses(), ..node.clone() };
+        self.handle(Input::Addresses(published_addresses(&node, self.port)), now);
+        self.put(&EntryKey::Node(node.id), Some(encode(&node)), now);
+    }
+
+    /// Forgets NAT that other members no longer report.
+    pub(super) fn expire_nat(&mut self, now: Moment) {
+        let is_alone = self.mesh.hears_nobody();
+        self.change_nat(|nat| nat.expire(is_alone, now));
+    }
+
+    /// Tells the agent about a change, which then publishes the node again.
+    fn change_nat(&mut self, change: impl FnOnce(&mut OwnNat)) {
+        let before = self.nat.addresses();
+        change(&mut self.nat);
+        let after = self.nat.addresses();
+        for nat in after.iter().filter(|nat| before.iter().all(|known| known.address != nat.address)) {
+            info!("this node is behind NAT: other members see it at {}", nat.address);
+        }
+        if after != before {
+            self.update(Update::Nat(after));
+        }
     }
 
     /// Withdraws what was published of a pod's interface, and gives back the addresses that were borrowed for it.
@@ -552,7 +584,7 @@ mod tests {
         let charter = Charter { id: MeshId([7; 16]), founder: name.clone(), founded_ms: 0 };
         let own = Own { node, name, machine: 1 };
         let mesh = Mesh::new(own, Start::Found(charter), [1; 32], clock(Moment::ZERO)).unwrap();
-        let mut member = Member::new(node, 8474, mesh);
+        let mut member = Member::new(node, 8474, mesh, Moment::ZERO);
         let network = "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, \
                        spec: {pools: [{cidr: 10.32.0.0/12}]}}";
         member.pools.note(&Update::from_object(parse("n.yaml", network).unwrap().remove(0)).unwrap());

@@ -6,11 +6,13 @@
 mod admission;
 mod backlog;
 mod blocks;
+mod copies;
 mod files;
 mod hello;
 mod joining;
 mod member;
 mod names;
+mod nat;
 mod notes;
 mod objects;
 mod outage;
@@ -34,8 +36,8 @@ use tartan_threads::inbox::Commands;
 use tracing::error;
 
 use crate::cluster::{
-    ClusterBackend, ClusterCommand, EventSink, KnownNodes, Members, MeshControl, MeshCounters, Removal,
-    Unconfirmed,
+    ClusterBackend, ClusterCommand, EventSink, IdentityTaken, KnownNodes, Members, MeshControl, MeshCounters,
+    Removal, Unconfirmed,
 };
 use crate::config::{Config, PeerAddress};
 use crate::credentials;
@@ -43,7 +45,7 @@ use crate::machine::Machine;
 use crate::node::Identity;
 use crate::reply::{Reply, failure};
 use crate::state::time_of_millis;
-use files::Files;
+use files::{Beginning, Files};
 use member::Member;
 use thread::{Command, Connect, Setup, SharedView, View, Worker};
 
@@ -68,14 +70,21 @@ impl GossipCluster {
     /// Opens the sockets and files, and starts the thread.
     ///
     /// # Errors
-    /// When the port is taken, or a file cannot be used.
+    /// When the port is taken or a file cannot be used, or with [`IdentityTaken`].
     pub(super) fn start(
         identity: &Identity,
         config: &Config,
         events: EventSink,
     ) -> anyhow::Result<Arc<GossipCluster>> {
-        let boot = Machine::find(config.machine.clone()).boot;
-        let files = Files::open(&config.state_dir, &config.run_dir, boot)?;
+        let machine = Machine::find(config.machine.clone());
+        let may_be_copy = identity.has_changed_machine(&config.state_dir, &machine);
+        let files = Files::open(&config.state_dir, &config.run_dir, machine.boot)?;
+        if may_be_copy
+            && let Beginning::Member(start, _) = files.read()?
+            && copies::is_copy(identity, start, config.mesh_port.get())?
+        {
+            return Err(IdentityTaken { id: identity.id }.into());
+        }
         let sockets = Sockets::open(config.mesh_port.get())?;
         let setup = Setup {
             identity: identity.clone(),
@@ -266,6 +275,7 @@ fn report(status: &Status) -> MeshStatus {
     let row = |member: &MemberStatus| MeshMemberRow {
         node: member.name.clone(),
         address: member.address,
+        behind_nat: member.behind_nat,
         state: state(member.state),
         since: if member.since_ms == 0 { String::new() } else { time_of_millis(member.since_ms) },
         owned: member.owned,
@@ -310,7 +320,7 @@ mod tests {
 
     fn member(state: MemberState, owned: u16) -> MemberStatus {
         let (name, node) = ("n2".parse().unwrap(), NodeId::from_bytes([2; 16]));
-        MemberStatus { name, node, address: None, state, since_ms: 0, owned, in_use: 0 }
+        MemberStatus { name, node, address: None, behind_nat: None, state, since_ms: 0, owned, in_use: 0 }
     }
 
     #[test]

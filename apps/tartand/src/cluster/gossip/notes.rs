@@ -29,6 +29,11 @@ pub(super) fn all(
     } else if mesh.is_none() {
         notes.push(Note { code: "JoinWaits", message: joiner.obstacle(now), is_unfinished: true });
     }
+    notes.extend(passwords.exposure().map(|message| Note {
+        code: "PasswordExposed",
+        message,
+        is_unfinished: false,
+    }));
     // One node of another mesh stands for all.
     let mut known = BTreeSet::new();
     let mut is_first = |meeting: &Result<&Welcome, Strange>| known.insert(meeting.map(|it| it.charter.id));

@@ -13,10 +13,12 @@ use crate::reply::failure;
 
 /// The objects of a kind, or the one of this name.
 pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let objects = mesh.records(kind.prefix()).filter_map(|(_, value)| Object::from_stored(kind, value).ok());
-    let Some(name) = name else { return Ok(objects.collect()) };
-    let found: Vec<Object> = objects.filter(|object| object.name() == name).collect();
-    if found.is_empty() { Err(not_found(kind, name)) } else { Ok(found) }
+    let parse = |value: &[u8]| Object::from_stored(kind, value).ok();
+    let Some(name) = name else {
+        return Ok(mesh.records(kind.prefix()).filter_map(|(_, value)| parse(value)).collect());
+    };
+    let value = ObjectKey::new(kind, name).and_then(|key| mesh.record(&EntryKey::Object(key).to_string()));
+    value.and_then(parse).map(|object| vec![object]).ok_or_else(|| not_found(kind, name))
 }
 
 /// What has to be written for an object, if anything, and what that does.

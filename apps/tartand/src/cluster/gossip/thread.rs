@@ -339,6 +339,7 @@ impl Worker {
         self.renew_keys(now);
         if let Some(member) = &mut self.member {
             member.note_guests(now);
+            member.expire_nat(now);
         }
     }
 
@@ -359,7 +360,7 @@ impl Worker {
         let node::Identity { id, name, machine, .. } = &self.setup.identity;
         let own = Own { node: *id, name: name.clone(), machine: machine.number() };
         let mesh = Mesh::new(own, start, seed()?, clock(now())).context(self.files.place())?;
-        self.member = Some(Member::new(*id, self.setup.port, mesh));
+        self.member = Some(Member::new(*id, self.setup.port, mesh, now()));
         (self.secret, self.founds, self.made_of) = (Some(secret), false, None);
         self.look_at = Moment::ZERO;
         // The agent may have published the node before.

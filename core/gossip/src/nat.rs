@@ -1,0 +1,118 @@
+//! Recognizes members behind NAT, and chooses the members through which they are reached.
+//!
+//! A member is *hidden* if its router forwards no port to it. It sends regularly to the *anchors*, which are the first two members
+//! that are not hidden. Every member computes the same anchors, and sends through one of them to a hidden member.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use tartan_model::{Family, Node};
+
+use crate::Moment;
+use crate::life::{Life, Peer};
+use crate::members::FRESH;
+
+const ANCHORS: usize = 2;
+/// The interval at which a hidden member sends to its anchors.
+const KEEPALIVE: Moment = Moment::from_secs(2);
+/// The first and the longest interval at which a member is told the address that it is seen at.
+const FIRST_REPORT: Moment = Moment::from_secs(1);
+const CONFIRMATION: Moment = Moment::from_secs(60);
+
+/// Returns the addresses that a node publishes in the mesh, for [`Input::Addresses`](crate::Input::Addresses).
+pub fn published_addresses(node: &Node, port: u16) -> Vec<SocketAddr> {
+    let hidden = || node.nat.iter().filter(|nat| !nat.is_forwarded).map(|nat| nat.address);
+    let outer = Family::ALL.into_iter().filter_map(|family| node.translated_address(family));
+    let own = Family::ALL.into_iter().filter_map(|family| node.address(family));
+    let mut open: Vec<IpAddr> = outer.filter(|address| hidden().all(|other| other != *address)).collect();
+    open.extend(own.filter(|own| !node.public_addresses.contains(own)));
+    open.sort_by_key(IpAddr::is_ipv6);
+    let open = open.into_iter().map(|address| SocketAddr::new(address, port));
+    open.chain(hidden().map(|address| SocketAddr::new(address, 0))).collect()
+}
+
+/// Returns the anchors among the living members. Members with an internet address come first.
+pub(crate) fn anchors<'a>(living: impl Iterator<Item = &'a Life>) -> Vec<Peer> {
+    let is_private = |address: &SocketAddr| match address.ip() {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    };
+    let open = living.filter(|life| life.hidden_behind().is_none() && !life.addresses.is_empty());
+    let mut open: Vec<(bool, Peer)> =
+        open.map(|life| (life.addresses.iter().all(is_private), life.peer())).collect();
+    open.sort_unstable();
+    open.into_iter().take(ANCHORS).map(|(_, peer)| peer).collect()
+}
+
+/// What this node has observed of NAT in front of other members.
+#[derive(Debug, Default)]
+pub(crate) struct Nat {
+    observed: BTreeMap<Peer, Observation>,
+    /// The member that delivered the latest forwarded message of each sender, and when.
+    last_hops: BTreeMap<Peer, (Peer, Moment)>,
+    keepalive_at: Option<Moment>,
+}
+
+#[derive(Debug)]
+struct Observation {
+    address: IpAddr,
+    before: Option<IpAddr>,
+    reported_at: Option<Moment>,
+    pause: Moment,
+}
+
+impl Nat {
+    /// Records the source of a member's datagram. If the member should be told about it now, returns `Some` with the address at
+    /// which it was seen before.
+    pub(crate) fn observe(&mut self, life: &Life, address: IpAddr, now: Moment) -> Option<Option<IpAddr>> {
+        let is_known = life.has_address(address);
+        let is_own = life.addresses.iter().rfind(|own| own.port() != 0 && own.is_ipv4() == address.is_ipv4());
+        if life.addresses.is_empty() || is_own.is_some_and(|own| own.ip() == address) {
+            return None;
+        }
+        let new = |before| Observation { address, before, reported_at: None, pause: FIRST_REPORT };
+        let observed = self.observed.entry(life.peer()).or_insert_with(|| new(None));
+        if observed.address != address {
+            *observed = new(Some(observed.address));
+        }
+        if is_known {
+            (observed.before, observed.pause) = (None, FIRST_REPORT);
+        }
+        let pause = if is_known { CONFIRMATION } else { observed.pause };
+        if observed.reported_at.is_some_and(|at| now < at + pause) {
+            return None;
+        }
+        if observed.reported_at.replace(now).is_some() {
+            observed.pause = (pause * 2).min(CONFIRMATION);
+        }
+        Some(observed.before)
+    }
+
+    pub(crate) fn note_last_hop(&mut self, sender: Peer, hop: Peer, now: Moment) {
+        self.last_hops.insert(sender, (hop, now));
+    }
+
+    /// Returns the member through which a message of this sender arrived a moment ago.
+    pub(crate) fn last_hop(&self, sender: Peer, now: Moment) -> Option<Peer> {
+        self.last_hops.get(&sender).filter(|(_, at)| now < *at + FRESH).map(|(hop, _)| *hop)
+    }
+
+    /// Returns true if this node should send to its anchors now.
+    pub(crate) fn is_keepalive_due(&mut self, is_hidden: bool, now: Moment) -> bool {
+        let is_due = is_hidden && self.keepalive_at.is_none_or(|at| at <= now);
+        if is_due || !is_hidden {
+            self.keepalive_at = is_due.then_some(now + KEEPALIVE);
+        }
+        is_due
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Moment> {
+        self.keepalive_at
+    }
+
+    /// Forgets nodes that are no longer members.
+    pub(crate) fn clean(&mut self, is_member: impl Fn(&Peer) -> bool) {
+        self.observed.retain(|peer, _| is_member(peer));
+        self.last_hops.retain(|peer, _| is_member(peer));
+    }
+}

@@ -1,0 +1,119 @@
+//! NAT routers, like those in homes: each has a private link with nodes, masquerades their connections, and accepts none.
+
+use std::os::fd::AsFd;
+
+use anyhow::{Result, anyhow, bail};
+use serde::{Deserialize, Serialize};
+use tartan_dataplane::nftables::{Base, BaseKind, Chain, Field, Hook, Statement, Table, TableFamily};
+use tartan_kernel::{Batch, Nftables, netns};
+
+use crate::error::Usage;
+use crate::names::{LabName, LabNode};
+use crate::state::{self, State};
+use crate::store::LabStore;
+use crate::{fault, wire};
+
+const TABLE: &str = "tartan-lab";
+/// `NF_IP_PRI_NAT_SRC`.
+const SOURCE_NAT: i32 = 100;
+
+/// A NAT router of a lab.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NatRouter {
+    /// Its name.
+    pub name: LabNode,
+    /// Its number among the nodes and routers, which determines its outside address.
+    pub index: u32,
+    /// True if each connection gets a random source port. Otherwise a port is kept if it is free.
+    pub has_random_ports: bool,
+}
+
+/// The router that a new node should be behind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Behind {
+    /// The router's name. It is created with its first node.
+    pub router: LabNode,
+    /// See [`NatRouter::has_random_ports`].
+    pub has_random_ports: bool,
+}
+
+/// Records the router in the lab's state. Returns it if it is new and must be created.
+pub(crate) fn claim(state: &mut State, behind: &Behind) -> Result<Option<NatRouter>> {
+    let (lab, name) = (&state.name, &behind.router);
+    if state.store != LabStore::Gossip {
+        bail!(Usage(format!(
+            "lab {lab}: only a mesh works through NAT; create one: tartan lab up --preset weave"
+        )));
+    }
+    if state.nodes.iter().all(|node| node.behind.is_some()) {
+        bail!(Usage(format!("lab {lab}: a mesh needs one node that is not behind NAT; add that first")));
+    }
+    match state.nat_routers.iter().find(|router| router.name == *name) {
+        Some(router) if behind.has_random_ports && !router.has_random_ports => {
+            bail!(Usage(format!(
+                "lab {lab}: the router {name} preserves ports; omit --random-ports, or name a new router"
+            )))
+        }
+        Some(_) => Ok(None),
+        None => {
+            let index = state.take_number(name)?;
+            let router = NatRouter { name: name.clone(), index, has_random_ports: behind.has_random_ports };
+            state.nat_routers.push(router.clone());
+            Ok(Some(router))
+        }
+    }
+}
+
+/// Creates a router's namespace, links and rules.
+pub(crate) fn create(state: &State, router: &NatRouter) -> Result<()> {
+    wire::plug_nat_router(&state.name, router.name.as_str(), router.index, state.layout())?;
+    let mut batch = Batch::default();
+    batch.add_table(TableFamily::Inet, TABLE, 0);
+    batch.fill_table(&table(router));
+    let netns = wire::open(&state.name.netns(router.name.as_str()))?;
+    let mut nftables = netns::run_in(netns.as_fd(), Nftables::open)??;
+    let refused =
+        |reasons| anyhow!("the kernel refused the rules of the router {}: {reasons:?}", router.name);
+    nftables.commit(&batch).map_err(refused)
+}
+
+/// Removes the routers that have no node any more.
+pub(crate) fn remove_unused(lab: &LabName) -> Result<()> {
+    let state = state::load(lab)?;
+    let is_used =
+        |router: &NatRouter| state.nodes.iter().any(|node| node.behind.as_ref() == Some(&router.name));
+    for router in state.nat_routers.iter().filter(|router| !is_used(router)) {
+        fault::forget_node(lab, &router.name)?;
+        netns::remove(&lab.netns(router.name.as_str()))?;
+        state::change(lab, |state| {
+            state.nat_routers.retain(|other| other != router);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn table(router: &NatRouter) -> Table {
+    let outside = |field| Statement::Is(field, format!("{}\0", wire::INTERFACE).into_bytes().into());
+    let chain = |name: &'static str, kind, hook, priority, rule| Chain {
+        name: name.into(),
+        base: Some(Base { kind, hook, priority }),
+        rules: vec![rule],
+    };
+    let refuse = || vec![outside(Field::Iifname), Statement::IsNew, Statement::Drop];
+    let masquerade =
+        if router.has_random_ports { Statement::Masquerade(None) } else { Statement::MasqueradeKeepingPort };
+    let chains = vec![
+        chain("input", BaseKind::Filter, Hook::Input, 0, refuse()),
+        chain("forward", BaseKind::Filter, Hook::Forward, 0, refuse()),
+        chain(
+            "masquerading",
+            BaseKind::Nat,
+            Hook::Postrouting,
+            SOURCE_NAT,
+            vec![outside(Field::Oifname), masquerade],
+        ),
+    ];
+    Table { family: TableFamily::Inet, name: TABLE.into(), sets: Vec::new(), chains }
+}

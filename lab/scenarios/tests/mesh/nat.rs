@@ -1,0 +1,141 @@
+//! Meshes with members behind NAT routers.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tartan_scenarios::policies::only_from;
+use tartan_scenarios::{Lab, Wire, figures, wait_until};
+
+use crate::mesh;
+
+/// How long a node may take to join, and traffic to recover.
+const LIMIT: Duration = Duration::from_secs(10);
+/// How long anything else may take.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
+
+#[test]
+fn port_preserving_routers() {
+    let lab = homes(&[], &[]);
+    // Both routers let the other's datagrams in once their own node has sent some.
+    wait_until("one node of each home finds a direct path", TIMEOUT, || {
+        ["n2", "n3"].iter().any(|node| peer(&lab, "n4", node)["path"] == "sleeve")
+    });
+    recovers_from_changes_of_routers(&lab);
+}
+
+#[test]
+fn random_port_routers() {
+    let lab = homes(&[], &["--random-ports"]);
+    let row = peer(&lab, "n4", "n2");
+    assert!(row["path"] == "relay" && row["via"] == "n1", "{row}");
+    let table = lab.verb("n4", &["peers"]).ok().stdout;
+    assert!(table.contains("behind different NAT routers"), "{table}");
+    assert_eq!(lab.verb("n4", &["join"]).ok().stdout, "tartan join gossip://172.30.0.1\n");
+    recovers_from_changes_of_routers(&lab);
+
+    // Much more than a datagram holds, from one hidden node to all others.
+    let file = lab.file("n4", "policies.yaml");
+    fs::write(
+        &file,
+        (0..200).map(|number| only_from(&format!("app{number}"), &["web"])).collect::<Vec<_>>().join("---\n"),
+    )
+    .unwrap();
+    assert_eq!(lab.verb("n4", &["apply", "--wait", "-f", file.to_str().unwrap()]).ok().stderr, "");
+    lab.lab(&["node", "add", "n5", "--behind-nat", "office"]).ok();
+    for node in ["n2", "n5"] {
+        assert_eq!(lab.ask(node, &["get", "networkpolicy"]).as_array().unwrap().len(), 200, "{node}");
+    }
+    for words in [["fault", "add", "kill", "n4"], ["fault", "rm", "kill", "n4"]] {
+        lab.lab(&words).ok();
+    }
+    assert_full_within_limit(&lab, "an agent behind NAT restarts", Instant::now());
+}
+
+#[test]
+fn routers_that_translate_ipv6() {
+    homes(&["--underlay", "ipv6"], &["--random-ports"]);
+}
+
+#[test]
+fn two_nodes_behind_one_router_with_forwarded_ports() {
+    // n2 and n4 are on the second link.
+    let lab = mesh(4, &["--pods", "1", "--links", "2"]);
+    lab.on_router(
+        "wire",
+        "nft 'add table ip home
+         add chain ip home out { type nat hook postrouting priority srcnat; }
+         add chain ip home in { type nat hook prerouting priority dstnat; }
+         add rule ip home out ip saddr 172.29.0.0/16 ip daddr != 172.29.0.0/16 snat to 203.0.113.5
+         add rule ip home in ip daddr 203.0.113.5 meta l4proto { tcp, udp } th dport 8472-8474 dnat to 172.29.0.2
+         add rule ip home in ip daddr 203.0.113.5 meta l4proto { tcp, udp } th dport 9473-9474 dnat to 172.29.0.4'",
+    );
+    lab.flush_router("wire");
+    lab.configure("n2", "public_address = \"203.0.113.5\"");
+    lab.configure("n4", "public_address = \"203.0.113.5\"\nsleeve_port = 9473\nmesh_port = 9474");
+    wait_until("the others know both", TIMEOUT, || {
+        ["n2", "n4"].iter().all(|node| peer(&lab, "n1", node)["address"] == "203.0.113.5")
+    });
+    assert!(lab.full_within(TIMEOUT).is_some(), "{}", all_peers(&lab));
+    assert_eq!(peer(&lab, "n2", "n4")["address"], "172.29.0.4");
+    lab.wait_until_healthy(&NODES);
+}
+
+/// Builds a mesh of the public node `n1`, `n2` and `n3` behind the router `home`, and `n4` behind the router `office`.
+fn homes(lab_options: &[&str], router_options: &[&str]) -> Lab {
+    let lab = mesh(1, &[&["--pods", "1"], lab_options].concat());
+    for (node, router) in [("n2", "home"), ("n3", "home"), ("n4", "office")] {
+        let start = Instant::now();
+        lab.lab(&[&["node", "add", node, "--behind-nat", router], router_options].concat()).ok();
+        lab.lab(&["pod", "add", &node.replace('n', "p"), "--node", node]).ok();
+        assert_full_within_limit(&lab, &format!("{node} joins from behind NAT"), start);
+    }
+    let wire = Wire::listen(&lab, NODES.len());
+    lab.assert_full(4, &[]);
+    lab.wait_until_healthy(&NODES);
+    let heard = wire.end();
+    assert!(heard.frames > 0 && heard.secrets == 0, "{heard:?}");
+    let neighbor = peer(&lab, "n2", "n3");
+    let own_address = lab.ask("n3", &["status"])["uplink"]["addresses"][0].as_str().unwrap().to_owned();
+    assert!(
+        neighbor["path"] != "relay" && neighbor["address"] == own_address.split('/').next().unwrap(),
+        "{neighbor}"
+    );
+    lab
+}
+
+fn recovers_from_changes_of_routers(lab: &Lab) {
+    let start = Instant::now();
+    ["home", "office"].iter().for_each(|router| lab.flush_router(router));
+    assert_full_within_limit(lab, "both routers forget their connections", start);
+
+    let start = Instant::now();
+    lab.on_router(
+        "home",
+        "ip -4 address flush dev eth0; ip address add 172.30.7.7/16 dev eth0; ip route add default via 172.30.255.254",
+    );
+    assert_full_within_limit(lab, "a router changes its address", start);
+    wait_until("all nodes know the new address", TIMEOUT, || {
+        ["n2", "n3"].iter().all(|node| peer(lab, "n4", node)["address"] == "172.30.7.7")
+    });
+    lab.wait_until_healthy(&NODES);
+    lab.assert_full(4, &[]);
+}
+
+#[track_caller]
+fn assert_full_within_limit(lab: &Lab, what: &str, start: Instant) {
+    let is_full = lab.full_within(TIMEOUT).is_some();
+    let took = start.elapsed();
+    figures::row(&format!("{what}: full matrix after"), &format!("{:.1} s", took.as_secs_f64()), "10 s");
+    assert!(is_full && took < LIMIT, "{what}: {took:?}\n{}", all_peers(lab));
+}
+
+fn all_peers(lab: &Lab) -> String {
+    NODES.map(|node| lab.verb(node, &["peers"]).stdout).join("\n")
+}
+
+fn peer(lab: &Lab, node: &str, of: &str) -> Value {
+    let peers = lab.ask(node, &["peers"]);
+    peers.as_array().unwrap().iter().find(|row| row["node"] == of).cloned().unwrap_or_default()
+}

@@ -39,7 +39,7 @@ fn create(text: &[u8]) -> Served {
     refuse_rootless()?;
     let network: netavark::Network = config::from_json(text)?;
     let created = netavark::created(&network, config::from_json(text)?).map_err(refused)?;
-    if !network.options.contains_key("network") {
+    if network.options.get("network").is_none_or(|name| name == "default") {
         // podman shows the plugin's standard error to the user.
         eprintln!(
             "warning: this network is not isolated from the network tartan, because both are the ClusterNetwork default; \

@@ -39,6 +39,7 @@ use interrupt::Interrupts;
 
 /// How long an agent may take to start again and to reach its store.
 const RESTART: Duration = Duration::from_secs(15);
+const INTERRUPTED: &str = "interrupted";
 const LOOK: Duration = Duration::from_millis(20);
 /// The conditions that keep an agent from its store: causes before what follows from them.
 const CAUSES: [&str; 5] = ["StoreUnavailable", "NoPassword", "NameInUse", "JoinWaits", "NotSynced"];
@@ -175,7 +176,7 @@ fn join_mesh(
     let status: Status = agent.ask(&Request::Status)?;
     use_store(agent, &status, config, &[("store", GOSSIP), ("peers", machines)], done, || Ok(()))?;
     let contacts: Vec<String> = machines.split(',').map(|machine| machine.trim().to_owned()).collect();
-    waiting_for(&format!("the mesh of {machines}"), || {
+    let joined = waiting_for(&format!("the mesh of {machines}"), || {
         // An agent that had founded a mesh of its own is connected to that.
         mesh::connect(agent, &contacts, leave_mine)?;
         let until = Instant::now() + RESTART;
@@ -185,7 +186,14 @@ fn join_mesh(
             sleep(LOOK);
         }
         Ok(())
-    })
+    });
+    // A member stays in its mesh, and must not keep a mistyped address in place of its peers.
+    if joined.is_err() && status.store.kind == GOSSIP && done.written.iter().any(|path| path == config.path())
+    {
+        config.restore()?;
+        restart(agent, true)?;
+    }
+    joined
 }
 
 /// Writes keys into the agent's configuration, and has it start again if they are new. The agent returns to its previous store if
@@ -208,7 +216,9 @@ fn use_store<T>(
     let path = config.path();
     let restored = format!("the agent uses its previous store again, and {} is unchanged", path.display());
     let what = "the agent to reach its new store; Ctrl-C takes the change back";
-    let outcome = match waiting_for(what, || wait_for_store(agent, before, &interrupts)) {
+    let reached = waiting_for(what, || wait_for_store(agent, before, &interrupts));
+    let is_interrupted = reached.as_ref().is_err_and(|reason| reason == INTERRUPTED);
+    let outcome = match reached {
         Ok(()) => accept().map_err(|error| error.context(restored)),
         Err(reason) => {
             let message = format!("{reason}; {restored}");
@@ -222,16 +232,19 @@ fn use_store<T>(
     // A mistyped address must not take a node out of the cluster that it is in.
     old.put_back()?;
     let unchanged = || format!("{} is unchanged, but the agent has to be started again", path.display());
-    waiting_for("the agent to return to its previous store", || restart_and_wait(agent))
+    waiting_for("the agent to return to its previous store", || restart(agent, !is_interrupted))
         .with_context(unchanged)?;
     outcome
 }
 
-/// Restarts an agent that may still be starting, and waits until it answers again. An agent opens its socket only after its first
+/// Restarts an agent that may still be starting, and optionally waits until it answers again. An agent opens its socket only after its first
 /// attempt to reach the store.
-fn restart_and_wait(agent: &Agent) -> Result<()> {
+fn restart(agent: &Agent, should_wait: bool) -> Result<()> {
     let before: Status = retry(|| agent.ask(&Request::Status))?;
     retry(|| agent.ask::<()>(&Request::Restart))?;
+    if !should_wait {
+        return Ok(());
+    }
     let mut was_away = false;
     retry(|| match agent.ask::<Status>(&Request::Status) {
         Ok(status) if !was_away && status.since == before.since => bail!("the agent did not start again"),
@@ -266,7 +279,7 @@ fn wait_for_store(agent: &Agent, before: &Status, interrupts: &Interrupts) -> Re
             }
         };
         if interrupts.has_come() {
-            return Err("interrupted".into());
+            return Err(INTERRUPTED.into());
         }
         if Instant::now() >= until {
             return Err(reason);

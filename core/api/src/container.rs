@@ -2,7 +2,6 @@
 //! them by name, and the command that makes a Docker network.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use tartan_model::{Cidr, ContainerId, Family, MAX_EXTRA_ADDRESSES, MAX_NAMES, Name, NameError, PodName};
 use tartan_objects::label::{LabelError, LabelKey, LabelValue, shorten};
@@ -10,12 +9,7 @@ use thiserror::Error;
 
 use crate::cni::MAX_LABELS;
 
-/// The addresses at which each node answers questions for containers' names, one a family: link-local (RFC 3927) and unique
-/// local (RFC 4193).
-pub const NAME_SERVERS: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(169, 254, 1, 53)),
-    IpAddr::V6(Ipv6Addr::new(0xfd74, 0x6172, 0x7461, 0x6e, 0, 0, 0, 0x53)),
-];
+pub use tartan_model::NAME_SERVERS;
 
 /// The namespace of all containers of Docker and podman.
 pub const NAMESPACE: &str = "default";

@@ -173,6 +173,10 @@ impl Network {
 /// When it asks for what a ClusterNetwork decides.
 pub fn created(network: &Network, mut written: Map<String, Value>) -> Result<Value, PodmanError> {
     network.check()?;
+    if network.internal && network.cluster_network()?.as_str() == "default" {
+        let advice = "the network would be reachable from the network tartan; create a separate one: tartan network create NAME";
+        return Err(PodmanError::NotServed { flag: "--internal without --opt network=NAME", advice });
+    }
     let mut options = network.options.clone();
     options.insert("network".into(), network.cluster_network()?.into());
     written.insert("options".into(), json!(options));

@@ -65,10 +65,14 @@ pub fn table(listeners: &[Listener]) -> Table {
     let claim = each_socket(listeners, |address, protocol, _| {
         [matching(End::Destination, address, protocol, PORT), vec![Statement::Goto("to_server")]].concat()
     });
-    let queries = each_socket(listeners, |address, protocol, port| {
+    // A query to the real port would bypass the firewall's rules for port 53.
+    let mut queries = each_socket(listeners, |address, protocol, port| {
+        [matching(End::Destination, address, protocol, port), vec![Statement::Drop]].concat()
+    });
+    queries.extend(each_socket(listeners, |address, protocol, port| {
         let rewrite = Statement::SetPort(Field::DestinationPort, port);
         [matching(End::Destination, address, protocol, PORT), vec![rewrite]].concat()
-    });
+    }));
     let replies = each_socket(listeners, |address, protocol, port| {
         [matching(End::Source, address, protocol, port), vec![Statement::SetPort(Field::SourcePort, PORT)]]
             .concat()
@@ -100,6 +104,15 @@ pub fn table(listeners: &[Listener]) -> Table {
     Table { family: TableFamily::Inet, name: TABLE.into(), sets, chains }
 }
 
+/// Returns the statements that match a packet to the server's address, but not to its port.
+pub(crate) fn to_other_port(address: IpAddr) -> Rule {
+    vec![
+        is(Field::Nfproto, nfproto(address)),
+        is_address(End::Destination, address),
+        Statement::Not(Field::DestinationPort, PORT.to_be_bytes().to_vec().into()),
+    ]
+}
+
 #[derive(Clone, Copy)]
 enum End {
     Source,
@@ -113,20 +126,27 @@ fn each_socket(listeners: &[Listener], rule: impl Fn(IpAddr, &'static [u8], u16)
 }
 
 fn matching(end: End, address: IpAddr, protocol: &'static [u8], port: u16) -> Rule {
-    let (ipv4, ipv6, port_field) = match end {
-        End::Source => (Field::Ipv4Source, Field::Ipv6Source, Field::SourcePort),
-        End::Destination => (Field::Ipv4Destination, Field::Ipv6Destination, Field::DestinationPort),
-    };
-    let is_address = match address {
-        IpAddr::V4(address) => Statement::Is(ipv4, address.octets().to_vec().into()),
-        IpAddr::V6(address) => Statement::Is(ipv6, address.octets().to_vec().into()),
+    let port_field = match end {
+        End::Source => Field::SourcePort,
+        End::Destination => Field::DestinationPort,
     };
     vec![
         is(Field::Nfproto, nfproto(address)),
-        is_address,
+        is_address(end, address),
         is(Field::Protocol, protocol),
         is_port(port_field, port),
     ]
+}
+
+fn is_address(end: End, address: IpAddr) -> Statement {
+    let (ipv4, ipv6) = match end {
+        End::Source => (Field::Ipv4Source, Field::Ipv6Source),
+        End::Destination => (Field::Ipv4Destination, Field::Ipv6Destination),
+    };
+    match address {
+        IpAddr::V4(address) => Statement::Is(ipv4, address.octets().to_vec().into()),
+        IpAddr::V6(address) => Statement::Is(ipv6, address.octets().to_vec().into()),
+    }
 }
 
 fn is_port(field: Field, port: u16) -> Statement {

@@ -178,7 +178,7 @@ pub enum Statement {
     /// The connection takes the address of the interface that it leaves by, and a source port (or ICMP identifier) by
     /// chance, of this range if one is given.
     Masquerade(Option<(u16, u16)>),
-    /// The same, but the connection keeps its source port if that is free.
+    /// Masquerades the connection, and keeps its source port if that is free.
     MasqueradeKeepingPort,
     /// The destination is an address of this host.
     ToThisHost,

@@ -1,7 +1,10 @@
 //! The way out of a network, and between networks: the chains of the ruleset that connections of pods pass once they are
 //! routed. Each is there only where some network wants it, as packets pay for it.
 
+use tartan_model::NAME_SERVERS;
+
 use crate::chain::{DEVICES, IPV4, IPV6, PODS, PRIORITY, TCP, UDP, base, chain, is};
+use crate::name_server;
 use crate::nftables::{BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement};
 use crate::reason::{Reason, deny};
 
@@ -125,7 +128,19 @@ pub(crate) fn apart() -> [Chain; 2] {
             (Statement::In(set, vec![pod; 2]), Statement::NotIn(set, vec![pod, other]));
         vec![is(Field::Nfproto, family), is_internal, is_outside, deny(Reason::Across)]
     };
+    // The name server's address belongs to the node, so every service of the node listens there, too.
+    let [to_node_ipv4, to_node_ipv6] = NAME_SERVERS.map(|server| {
+        let (set, pod) = if server.is_ipv4() {
+            ("internal_ipv4", Field::Ipv4Source)
+        } else {
+            ("internal_ipv6", Field::Ipv6Source)
+        };
+        [name_server::to_other_port(server), vec![Statement::In(set, vec![pod; 2]), deny(Reason::Across)]]
+            .concat()
+    });
     let rules = vec![
+        to_node_ipv4,
+        to_node_ipv6,
         across("across_ipv4", IPV4, ipv4),
         across("across_ipv6", IPV6, ipv6),
         leaves("internal_ipv4", IPV4, Field::Ipv4Source, Field::Ipv4Destination),

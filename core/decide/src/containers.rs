@@ -6,6 +6,7 @@ use tartan_model::{AttachmentKey, Cidr, Container, Direction, Endpoint, Family, 
 use tartan_objects::network::Network;
 
 use crate::ipam::request::has_pool;
+use crate::networks::egress::without;
 use crate::policy::endpoints::EndpointId;
 use crate::{Condition, Refused, World};
 
@@ -66,20 +67,26 @@ pub(crate) fn internal_ranges(endpoint: &Endpoint, address: IpAddr) -> Vec<Cidr>
     Cidr::aggregate(ranges.chain(on_link).chain([Cidr::multicast(family), Cidr::host(address)]))
 }
 
-/// Returns the extra ranges from which an interface may send.
+/// Returns the extra ranges from which an interface may send. They never include the pools of other networks or this node's addresses.
 ///
 /// # Errors
 /// Policies identify a sender by its assigned address, so packets from another address would evade an egress policy. An interface
 /// that such a policy selects therefore loses its extra addresses.
-pub(crate) fn extra_sources<'a>(world: &World, endpoint: &'a Endpoint) -> Result<&'a [Cidr], Box<Condition>> {
+pub(crate) fn extra_sources(world: &World, endpoint: &Endpoint) -> Result<Vec<Cidr>, Box<Condition>> {
     let ranges = endpoint.container.as_ref().map(|it| it.extra_addresses.as_slice()).unwrap_or_default();
     if ranges.is_empty() || !world.local.is_ready() {
-        return Ok(&[]);
+        return Ok(Vec::new());
     }
     let identities = world.policy.engine().identities_of(&EndpointId::pod(world.local.id(), &endpoint.key));
     let mut directions = Direction::ALL.into_iter().zip(identities);
     match directions.any(|(direction, identity)| direction == Direction::Egress && identity.is_some()) {
         true => Err(Box::new(Condition::ExtraAddressesBlocked { pod: endpoint.pod.clone() })),
-        false => Ok(ranges),
+        false => {
+            let others = world.networks.iter().filter(|network| network.name != endpoint.network);
+            let node = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
+            let node = node.map(|address| Cidr::host(address.address()));
+            let taken: Vec<Cidr> = others.flat_map(Network::ranges).chain(node).collect();
+            Ok(ranges.iter().flat_map(|range| without(*range, &taken)).collect())
+        }
     }
 }

@@ -266,7 +266,15 @@ fn decide_peer(world: &World, id: &NodeId) -> Decision {
     // Ignore published node addresses that are inside a pod pool.
     let of_pod =
         |address: &IpAddr| world.networks.iter().any(|network| pool_containing(network, *address).is_some());
-    let addresses = peer.all_addresses().filter(|address| !of_pod(address)).collect();
+    // The private address of a node behind another router may belong to any device on this side.
+    let own = world.local.node();
+    let is_elsewhere = |address: &IpAddr| {
+        let family = Family::of(*address);
+        peer.nat(family).is_some()
+            && own.as_ref().is_some_and(|own| tartan_paths::is_translated(own, peer, family))
+    };
+    let addresses =
+        peer.all_addresses().filter(|address| !of_pod(address) && !is_elsewhere(address)).collect();
     let blackholed = paths::blackholed_blocks(world, id);
     decision.choice = Some(Choice::Peer(PeerChoice { id: *id, addresses, routes, blackholed }));
     decision
@@ -343,7 +351,7 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     let networks = endpoint.addresses.iter().zip(&endpoint.blocks).map(network_of).collect();
     let awaits_labels = open && containers::awaits_labels(world, &endpoint);
     EndpointChoice {
-        extra_sources: containers::extra_sources(world, &endpoint).unwrap_or_default().to_vec(),
+        extra_sources: containers::extra_sources(world, &endpoint).unwrap_or_default(),
         is_receiver: table::evaluates_stray_frames(world, &endpoint),
         endpoint,
         mtu,

@@ -75,7 +75,7 @@ pub use scope::Scope;
 pub use segment::Station;
 pub use tartan_ipam::capacity;
 pub use tartan_model::Names;
-pub use tartan_paths::{Carrier, PathState};
+pub use tartan_paths::{Carrier, PathState, Reason};
 pub use tartan_policy::CacheInvalidation;
 pub use tartan_policy::explain::Step;
 pub use tartan_policy::request::{NormalizedRequest, ProxyRequest};

@@ -136,11 +136,17 @@ pub(crate) fn select_path(
     })
 }
 
-/// Returns NAT as the reason why a peer does not answer through the sleeve, if NAT explains the silence.
+/// Returns NAT as the reason why a peer does not answer directly through the sleeve, if NAT explains the silence.
+pub fn blocked_by_nat(world: &World, peer: &Node) -> Option<Reason> {
+    let own = world.local.node()?;
+    let underlay = tartan_paths::tunnel_ends(&own, peer).ok()?;
+    why_nat_blocks(world, (&own, peer), &SelectedPath { path: Path::Sleeve, underlay })
+}
+
 fn why_nat_blocks(world: &World, (own, peer): (&Node, &Node), path: &SelectedPath) -> Option<Reason> {
     let family = path.underlay.family;
     let is_silent = world.peers.path_state(peer, Path::Sleeve).fault == Some(PathFault::NoAnswer);
-    if path.path != Path::Sleeve || !is_silent || !tartan_paths::is_translated(own, peer, family) {
+    if path.path != Path::Sleeve || !is_silent || tartan_paths::are_known_neighbors(own, peer, family) {
         return None;
     }
     let hidden = [own, peer].map(|node| node.nat(family).is_some_and(|nat| !nat.is_forwarded));

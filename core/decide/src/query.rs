@@ -26,7 +26,9 @@ pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
 pub use crate::paths::probe_targets::{packet_sizes, probe_targets, tunnel_devices};
 pub use crate::paths::sleeve::sleeve_setup;
-pub use crate::paths::{carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear};
+pub use crate::paths::{
+    blocked_by_nat, carrier, fallback, ipsec_failure, missing_keys, pod_mtu, sent_in_the_clear,
+};
 pub use crate::segment::{datapath, stations};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};

@@ -147,6 +147,8 @@ pub enum Output {
 /// The source address of this node's messages, as another member sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sighting {
+    /// The member.
+    pub by: NodeId,
     /// The address that the member sees now.
     pub address: IpAddr,
     /// The address that the same member saw earlier, if it has changed.

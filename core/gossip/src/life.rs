@@ -94,6 +94,14 @@ impl Life {
         self.addresses.iter().any(|address| address.ip() == ip)
     }
 
+    /// Returns the node's own address in the family of `like`. It is listed after the address of a router that forwards ports.
+    pub(crate) fn own_address(&self, like: &IpAddr) -> Option<IpAddr> {
+        self.addresses
+            .iter()
+            .rfind(|own| own.port() != 0 && own.is_ipv4() == like.is_ipv4())
+            .map(SocketAddr::ip)
+    }
+
     /// Returns true if the node accepts connections at this address.
     pub(crate) fn listens_at(&self, ip: IpAddr) -> bool {
         self.addresses.iter().any(|address| address.ip() == ip && address.port() != 0)

@@ -261,10 +261,14 @@ impl Mesh {
         self.members.advance(now);
         for arrival in self.members.take_arrivals() {
             self.comparisons.greet(arrival, now.moment);
+            self.nat.repeat_survey(now.moment);
         }
         self.call_others();
         if self.nat.is_keepalive_due(self.ring.is_hidden(), now.moment) {
             self.env.tell(self.anchors(), Message::Push(Changes::default()));
+        }
+        if self.ring.is_dual_stack() && self.nat.is_survey_due(now.moment) {
+            self.survey_families(self.anchors());
         }
         self.advance_comparison();
         self.advance_barriers();

@@ -15,6 +15,8 @@ use crate::members::FRESH;
 const ANCHORS: usize = 2;
 /// The interval at which a hidden member sends to its anchors.
 const KEEPALIVE: Moment = Moment::from_secs(2);
+/// The interval at which a dual-stack member sends to its anchors in both families.
+const SURVEY: Moment = Moment::from_secs(30);
 /// The first and the longest interval at which a member is told the address that it is seen at.
 const FIRST_REPORT: Moment = Moment::from_secs(1);
 const CONFIRMATION: Moment = Moment::from_secs(60);
@@ -47,10 +49,11 @@ pub(crate) fn anchors<'a>(living: impl Iterator<Item = &'a Life>) -> Vec<Peer> {
 /// What this node has observed of NAT in front of other members.
 #[derive(Debug, Default)]
 pub(crate) struct Nat {
-    observed: BTreeMap<Peer, Observation>,
+    observed: BTreeMap<(Peer, Family), Observation>,
     /// The member that delivered the latest forwarded message of each sender, and when.
     last_hops: BTreeMap<Peer, (Peer, Moment)>,
     keepalive_at: Option<Moment>,
+    survey_at: Moment,
 }
 
 #[derive(Debug)]
@@ -66,12 +69,14 @@ impl Nat {
     /// which it was seen before.
     pub(crate) fn observe(&mut self, life: &Life, address: IpAddr, now: Moment) -> Option<Option<IpAddr>> {
         let is_known = life.has_address(address);
-        let is_own = life.addresses.iter().rfind(|own| own.port() != 0 && own.is_ipv4() == address.is_ipv4());
-        if life.addresses.is_empty() || is_own.is_some_and(|own| own.ip() == address) {
+        let (family, is_own) = (Family::of(address), life.own_address(&address) == Some(address));
+        let has_nat = life.addresses.iter().filter(|known| Family::of(known.ip()) == family).count() > 1;
+        if life.addresses.is_empty() || is_own && !has_nat {
+            self.observed.remove(&(life.peer(), family));
             return None;
         }
         let new = |before| Observation { address, before, reported_at: None, pause: FIRST_REPORT };
-        let observed = self.observed.entry(life.peer()).or_insert_with(|| new(None));
+        let observed = self.observed.entry((life.peer(), family)).or_insert_with(|| new(None));
         if observed.address != address {
             *observed = new(Some(observed.address));
         }
@@ -106,13 +111,27 @@ impl Nat {
         is_due
     }
 
+    /// Returns true if this node should send to its anchors in both families now.
+    pub(crate) fn is_survey_due(&mut self, now: Moment) -> bool {
+        let is_due = self.survey_at <= now;
+        if is_due {
+            self.survey_at = now + SURVEY;
+        }
+        is_due
+    }
+
+    /// Makes a survey due, because a member has arrived that may be an anchor.
+    pub(crate) fn repeat_survey(&mut self, now: Moment) {
+        self.survey_at = self.survey_at.min(now + FIRST_REPORT);
+    }
+
     pub(crate) fn deadline(&self) -> Option<Moment> {
         self.keepalive_at
     }
 
     /// Forgets nodes that are no longer members.
     pub(crate) fn clean(&mut self, is_member: impl Fn(&Peer) -> bool) {
-        self.observed.retain(|peer, _| is_member(peer));
+        self.observed.retain(|(peer, _), _| is_member(peer));
         self.last_hops.retain(|peer, _| is_member(peer));
     }
 }

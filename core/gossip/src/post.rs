@@ -36,14 +36,16 @@ impl Mesh {
         }
     }
 
-    /// Tells a member if its datagrams come from another address than its own, by UDP and by TCP.
+    /// Tells a member that is or may be behind NAT where its datagrams come from. A copy by TCP tests whether its ports are forwarded.
     fn report_source(&mut self, to: Peer, source: SocketAddr, port: u16) {
         let (address, now) = (source.ip(), self.env.now.moment);
         let life = self.ring.table.life(&to);
         let Some(before) = life.and_then(|life| self.nat.observe(life, address, now)) else { return };
         self.env.call(source, Message::Seen { to, address, before, padding: Vec::new() });
-        let padding = vec![0; 2 * MAX_DATAGRAM];
-        self.env.call(SocketAddr::new(address, port), Message::Seen { to, address, before, padding });
+        if life.is_some_and(|life| life.own_address(&address) != Some(address)) {
+            let padding = vec![0; 2 * MAX_DATAGRAM];
+            self.env.call(SocketAddr::new(address, port), Message::Seen { to, address, before, padding });
+        }
     }
 
     /// Takes in a message from a node at an address, or through others.
@@ -100,11 +102,18 @@ impl Mesh {
             Message::Barrier { barrier, objects } => self.hear_barrier(sender, barrier, objects),
             Message::Settled { barrier, reasons } => self.hear_settled(sender, barrier, reasons),
             Message::Seen { to, address, before, padding } if to == self.me => {
-                self.env.report(Output::Seen(Sighting {
+                let sighting = |life: &Life| Sighting {
+                    by: life.node,
                     address,
                     before,
                     is_forwarded: !padding.is_empty(),
-                }));
+                };
+                self.ring
+                    .table
+                    .life(&from)
+                    .map(sighting)
+                    .into_iter()
+                    .for_each(|seen| self.env.report(Output::Seen(seen)));
             }
             // The router forwards the port to another node.
             Message::Seen { .. } => {}
@@ -187,6 +196,7 @@ impl Mesh {
         match message {
             message if !self.is_disk_failing => Some(message),
             Message::Ring(_) | Message::Contents { .. } => None,
+            Message::Push(keepalive) if keepalive == Changes::default() => Some(Message::Push(keepalive)),
             Message::Push(Changes { records, .. }) => {
                 (!records.is_empty()).then(|| Message::Push(Changes { records, ..Changes::default() }))
             }
@@ -251,6 +261,16 @@ impl Mesh {
     pub(crate) fn anchors(&self) -> Vec<Peer> {
         let living = self.members.living().chain([self.me]).filter_map(|peer| self.ring.table.life(&peer));
         nat::anchors(living).into_iter().filter(|anchor| *anchor != self.me).collect()
+    }
+
+    /// Sends to the anchors in each address family. Gossip uses only one, and NAT in the other would go unnoticed.
+    pub(crate) fn survey_families(&mut self, anchors: Vec<Peer>) {
+        for life in anchors.iter().filter_map(|anchor| self.ring.table.life(anchor)) {
+            let first = |is_ipv4| life.addresses.iter().find(|address| address.is_ipv4() == is_ipv4);
+            for address in [true, false].into_iter().filter_map(first) {
+                self.env.call(*address, Message::Push(Changes::default()));
+            }
+        }
     }
 
     /// Returns a member to forward a message through, if NAT may block the direct route to a peer.

@@ -1,8 +1,17 @@
 //! Containers whose runtimes ask for interfaces without CNI.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use serde::{Deserialize, Serialize};
 
 use crate::{Cidr, Name};
+
+/// The addresses at which each node answers questions for containers' names, one a family: link-local (RFC 3927) and unique
+/// local (RFC 4193).
+pub const NAME_SERVERS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(169, 254, 1, 53)),
+    IpAddr::V6(Ipv6Addr::new(0xfd74, 0x6172, 0x7461, 0x6e, 0, 0, 0, 0x53)),
+];
 
 /// The most names of a container beside that of its pod.
 pub const MAX_NAMES: usize = 16;

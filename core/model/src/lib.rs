@@ -20,7 +20,7 @@ mod verdict;
 
 pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, Vni};
 pub use bandwidth::{Bandwidth, RateLimit};
-pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, Runtime};
+pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, Runtime};
 pub use encryption::Encryption;
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};

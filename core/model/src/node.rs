@@ -75,8 +75,8 @@ impl Node {
     }
 
     /// Returns the NAT that other nodes have observed for a family.
-    pub fn nat(&self, family: Family) -> Option<NatAddress> {
-        self.nat.iter().copied().find(|nat| Family::of(nat.address) == family)
+    pub fn nat(&self, family: Family) -> Option<&NatAddress> {
+        self.nat.iter().find(|nat| Family::of(nat.address) == family)
     }
 
     /// Returns the address that NAT translates the node's own address to, whether it is configured or observed.
@@ -98,13 +98,16 @@ impl Node {
 }
 
 /// The outside address of the NAT router in front of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NatAddress {
     /// The source address that other nodes see.
     pub address: IpAddr,
     /// True if the router forwards the node's ports, so that other nodes can open connections to it.
     pub is_forwarded: bool,
+    /// The nodes that see this one at its own address, because they are on its side of the router.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub neighbors: Vec<NodeId>,
 }
 
 /// How a node reaches a peer.

@@ -159,6 +159,7 @@ fn are_on_one_side(own: &Node, peer: &Node, family: Family) -> bool {
     let is_one_link = here.network().contains(there.address()) && there.network().contains(here.address());
     let is_one_side = match [own, peer].map(|node| node.translated_address(family)) {
         [ours, theirs] if ours == theirs => true,
+        _ if are_known_neighbors(own, peer, family) => true,
         [Some(_), Some(_)] => false,
         // The other node may not have been observed from outside, or it may be the router itself.
         _ => own
@@ -167,6 +168,15 @@ fn are_on_one_side(own: &Node, peer: &Node, family: Family) -> bool {
             .is_some_and(|nat| is_one_link || [here.address(), there.address()].contains(&nat.address)),
     };
     is_one_side && here.address() != there.address()
+}
+
+/// Returns true if gossip has shown that observed NAT is not between two nodes, as with cloud machines that share a private network.
+pub fn are_known_neighbors(own: &Node, peer: &Node, family: Family) -> bool {
+    let is_seen_directly = |node: &Node, by: &Node| match node.nat(family) {
+        Some(nat) => nat.neighbors.contains(&by.id),
+        None => node.public_address(family).is_none(),
+    };
+    is_seen_directly(own, peer) && is_seen_directly(peer, own)
 }
 
 /// VXLAN sends to a fixed port and does not reply to the source port, so it passes only NAT that was set up for it.

@@ -11,7 +11,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use tartan_model::{Family, InterfaceAddress, Mtu, Node, NodeId, Path, PathFault, SleeveEnd, Vni};
+use tartan_model::{
+    Family, InterfaceAddress, Mtu, NatAddress, Node, NodeId, Path, PathFault, SleeveEnd, Vni,
+};
 use tartan_paths::{
     Carrier, PathSelection, Payload, Reason, SelectedPath, Underlay, path_mtu, pod_mtu, vxlan_device,
 };
@@ -105,7 +107,8 @@ proptest! {
         if let (Some(there), Some(back)) = (there, back) {
             let known = |node: &Node, path, family| match path {
                 Path::Direct => node.address(family),
-                Path::Vxlan | Path::Sleeve | Path::Relay => node.outer_address(family),
+                _ if a.public_address(family) == b.public_address(family) => node.address(family),
+Path::Vxlan | Path::Sleeve | Path::Relay => node.outer_address(family),
             };
             let Underlay { family, local, remote } = there.underlay;
             prop_assert_eq!(Some(remote), known(&b, there.path, family));
@@ -127,7 +130,8 @@ proptest! {
 
     #[test]
     fn a_tunnel_takes_the_first_family_with_two_addresses(a in any_node(), b in any_node()) {
-        let outer = |node: &Node, family| node.outer_address(family);
+        let is_one_router = |family| a.public_address(family) == b.public_address(family);
+        let outer = |node: &Node, family| if is_one_router(family) { node.address(family) } else { node.outer_address(family) };
         let differ = |family: &Family| matches!((outer(&a, *family), outer(&b, *family)), (Some(x), Some(y)) if x != y);
         let expected = Family::ALL.into_iter().find(differ);
         prop_assert_eq!(underlay(&a, &b).map(|found| found.0), expected);
@@ -267,12 +271,42 @@ fn behind_nat_the_public_address_counts() {
     let nat = "n2 has the public address 203.0.113.2: behind NAT its own address may be of another link than it looks";
     assert_eq!(reason(&n1, &n2, &ROUTE, Family::Ipv4), format!("direct: {nat}"));
     assert_eq!(reason(&n2, &n1, &ROUTE, Family::Ipv4), format!("direct: {nat}"));
-    // Behind one NAT the tunnel's port leads to one of them only; on their own link they meet.
-    assert_eq!(
-        reason(&n2, &n3, &TUNNEL, Family::Ipv4),
-        "vxlan: n3 names this node's own address 203.0.113.2; give each node an address of its own, or choose another link by the setting `interface`"
-    );
+    // Behind one router they meet at their own addresses.
+    assert_eq!(underlay(&n2, &n3), Some((Family::Ipv4, ip("172.30.0.2"), ip("172.30.0.3"))));
     assert_eq!(direct(&n2, &n3, Family::Ipv4), n3.address(Family::Ipv4));
+}
+
+#[test]
+fn observed_nat_rules_out_vxlan_only_between_its_two_sides() {
+    // A node's own address, its router's, and whether the other node has seen it at its own address.
+    let make = |(own, router, is_seen): (&str, &str, bool)| {
+        let node = node("n1", 1500, &[own]);
+        let neighbors = is_seen.then_some(node.id).into_iter().collect();
+        let nat = router.parse().ok().map(|address| NatAddress { address, is_forwarded: false, neighbors });
+        Node { nat: nat.into_iter().collect(), ..node }
+    };
+    let home = ("192.168.1.2/24", "203.0.113.1", false);
+    for (what, one, other, has_vxlan, remote) in [
+        ("a public node", ("198.51.100.1/24", "", false), home, false, "203.0.113.1"),
+        ("one home", ("192.168.1.3/24", "203.0.113.1", false), home, true, "192.168.1.2"),
+        ("a neighbor that was not observed", ("192.168.1.3/24", "", false), home, true, "192.168.1.2"),
+        ("the router itself", ("203.0.113.1/24", "", false), home, true, "192.168.1.2"),
+        ("two homes with one subnet", ("192.168.1.3/24", "203.0.113.2", false), home, false, "203.0.113.1"),
+        ("two homes with one address", ("192.168.1.2/24", "203.0.113.2", false), home, false, "203.0.113.1"),
+        (
+            "one cloud",
+            ("10.0.1.2/24", "203.0.113.2", true),
+            ("10.0.2.2/24", "203.0.113.1", true),
+            true,
+            "10.0.2.2",
+        ),
+    ] {
+        let (one, other) = (make(one), make(other));
+        assert_eq!(tartan_paths::tunnel_ends(&one, &other).unwrap().remote.to_string(), remote, "{what}");
+        for (from, to) in [(&one, &other), (&other, &one)] {
+            assert_eq!(choose(from, to, &TUNNEL, Family::Ipv4).selected.is_some(), has_vxlan, "{what}");
+        }
+    }
 }
 
 #[test]

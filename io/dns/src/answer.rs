@@ -19,6 +19,8 @@ use crate::{Client, Directory, NotNow};
 const MAX_PLAIN: u16 = 512;
 /// The longest UDP reply of the server's own. It fits the minimum MTU of IPv6, so that no link fragments it.
 const MAX_EDNS: u16 = 1232;
+/// The zone `tartan.` as DNS encodes it.
+const ENCODED_ZONE: &[u8] = b"\x06tartan\x00";
 /// How long a lookup in the directory may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a lookup may delay a query that is probably for the host's resolvers.
@@ -79,6 +81,8 @@ impl Answers {
             Found::Unknown => failure(ResponseCode::ServFail),
             Found::Declined => failure(ResponseCode::Refused),
             Found::Elsewhere if request.client == Client::InternalMember => failure(ResponseCode::Refused),
+            // The kernel would redirect the relayed query back to this server, again and again.
+            Found::Elsewhere if request.mentions_zone() => failure(ResponseCode::Refused),
             Found::Elsewhere => None,
         }
     }
@@ -110,6 +114,11 @@ impl Answers {
 }
 
 impl Request {
+    /// Returns true if any bytes of the query look like the end of a name in the zone.
+    fn mentions_zone(&self) -> bool {
+        self.bytes.windows(ENCODED_ZONE.len()).any(|bytes| bytes == ENCODED_ZONE)
+    }
+
     fn reply(&self, code: ResponseCode, is_authoritative: bool, answers: Vec<Record>) -> Vec<u8> {
         let asked = &self.message.metadata;
         let mut reply = Message::error_msg(asked.id, asked.op_code, code);

@@ -250,6 +250,16 @@ fn a_file_without_resolvers_means_the_one_on_loopback() {
 }
 
 #[test]
+fn queries_for_the_zone_are_not_relayed_in_any_class() {
+    let server = Fixture::start(RESOLVERS[0]);
+    resolve(RESOLVERS[0], server.port, Ipv4Addr::new(192, 0, 2, 1));
+    let mut query = Message::from_vec(&question("x.tartan.", RecordType::A)).unwrap();
+    query.queries[0].set_query_class(hickory_proto::rr::DNSClass::CH);
+    let client = server.send_from(Ipv4Addr::LOCALHOST.into(), &query.to_vec().unwrap());
+    assert_eq!(receive(&client).metadata.response_code, ResponseCode::Refused);
+}
+
+#[test]
 fn replies_are_relayed_unchanged() {
     let server = Fixture::start(RESOLVERS[0]);
     resolve_by(RESOLVERS[0], server.port, |message| {

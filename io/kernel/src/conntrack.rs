@@ -117,6 +117,15 @@ impl Flow {
     }
 }
 
+/// Deletes the conntrack entries of flows to these destinations that were redirected elsewhere, so that the current rules decide
+/// about their next packet.
+///
+/// # Errors
+/// Fails if the entries cannot be dumped or deleted.
+pub fn forget_redirected(destinations: &[SocketAddr]) -> Result<(), KernelError> {
+    Conntrack::open()?.delete_matching(&|flow| destinations.contains(&flow.to) && flow.server != flow.to)
+}
+
 /// Parses a conntrack entry if it is active: TCP that is open in at least one direction, or UDP that has seen a reply.
 fn in_use(body: &[u8]) -> Option<Connection> {
     const TCP: u8 = 6;

@@ -47,7 +47,7 @@ use std::io;
 
 use thiserror::Error;
 
-pub use conntrack::ClientLookup;
+pub use conntrack::{ClientLookup, forget_redirected};
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage};
 pub use events::KernelEvents;

@@ -583,8 +583,6 @@ fn a_node_behind_nat_is_reached_by_its_public_address() {
         peer(&lab, "n1", "n3")["blocked"]
             .to_string()
             .contains("n3 and n2 both have the public address 172.30.9.9")
-            && peer(&lab, "n2", "n3")["blocked"]
-                .to_string()
-                .contains("names this node's own address 172.30.9.9")
+            && peer(&lab, "n2", "n3")["address"] == "10.77.0.2"
     });
 }

@@ -147,7 +147,17 @@ fn apply_and_wait_returns_when_every_live_agent_has_it() {
 #[test]
 fn entries_that_somebody_takes_out_of_the_store_come_back() {
     let lab = Lab::up("t-entries", &["--nodes", "2", "--pods", "1", "--family", "dual"]);
-    let before = (lab.ask("n2", &["nodes"]), lab.ask("n2", &["ipam"])[0]["block"].clone());
+    // A node's health changes by itself while it starts.
+    let entries = || {
+        let nodes = lab.ask("n2", &["nodes"]);
+        let stored =
+            |node: &serde_json::Value| ["name", "id", "addresses", "blocks"].map(|key| node[key].clone());
+        (
+            nodes.as_array().expect("a list").iter().map(stored).collect::<Vec<_>>(),
+            lab.ask("n2", &["ipam"])[0]["block"].clone(),
+        )
+    };
+    let before = entries();
     {
         use tartan_store::{Expect, Sqlite, Store};
         let store = Sqlite::open(&lab.file("store", "tartan.db")).expect("the store");
@@ -157,8 +167,6 @@ fn entries_that_somebody_takes_out_of_the_store_come_back() {
             }
         }
     }
-    wait_until("the entries are back", PATIENCE, || {
-        (lab.ask("n2", &["nodes"]), lab.ask("n2", &["ipam"])[0]["block"].clone()) == before
-    });
+    wait_until("the entries are back", PATIENCE, || entries() == before);
     lab.assert_full(2, &[]);
 }

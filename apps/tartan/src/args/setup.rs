@@ -74,7 +74,8 @@ pub(crate) struct Join {
 pub(crate) enum NetworkVerb {
     /// Create a network that is isolated from the others
     ///
-    /// The network gets the settings of the network default, a free VNI, and a free range unless you name one. The command prints
+    /// The network gets the settings of the network default, a free VNI, and a free range unless you name one. If default is a
+    /// segment, the new network is routed, because a cluster has only one segment. The command prints
     /// how to make it known to Docker and podman. An existing network is not changed.
     #[command(
         after_help = "Examples:\n  tartan network create back\n  tartan network create back --pool 10.7.0.0/16"

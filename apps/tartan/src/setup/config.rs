@@ -60,6 +60,11 @@ impl AgentConfig {
         Ok(Some(Old { path: &self.path, text: (!is_new).then_some(self.text.as_str()) }))
     }
 
+    /// Writes the file as it was when it was read.
+    pub(super) fn restore(&self) -> Result<()> {
+        write(&self.path, &self.text)
+    }
+
     /// Writes the certificate of an authority beside the file; returns its path. One of another cluster stays: if the join fails,
     /// the agent needs it again.
     pub(super) fn write_authority(&self, text: &str) -> Result<PathBuf> {

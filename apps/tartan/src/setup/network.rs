@@ -3,6 +3,7 @@
 use anyhow::Result;
 use serde::Serialize;
 use tartan_api::container::network_command;
+use tartan_api::docker::DRIVER;
 use tartan_api::rpc::Request;
 use tartan_api::verb::Applied;
 use tartan_model::{Attachment, Cidr, Family, NetworkName, Pool, Vni};
@@ -38,6 +39,11 @@ pub(crate) fn create(shared: &Shared, name: NetworkName, wanted: &[Cidr], prompt
     let existing = networks.iter().find(|network| network.name == name);
     let pools: Vec<Cidr> = match existing {
         Some(network) => network.ranges().collect(),
+        None if name.as_str() == DRIVER => {
+            let message =
+                "Docker and podman use the name tartan for the network default; choose another name";
+            return Err(Usage(message.into()).into());
+        }
         None => {
             let object = describe(&name, wanted, &objects, &networks, shared.lab.is_none())?;
             let chosen = object.spec.pools.clone().unwrap_or_default();

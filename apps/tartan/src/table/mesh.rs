@@ -14,7 +14,8 @@ impl Rows for MeshMemberRow {
             self.node.to_string(),
             self.state.as_str().into(),
             some(Some(&self.since).filter(|since| !since.is_empty())),
-            some(self.address),
+            some(self.address)
+                + &self.behind_nat.map(|nat| format!(" behind NAT at {nat}")).unwrap_or_default(),
             self.owned.to_string(),
             self.in_use.to_string(),
             some(self.advice.as_ref()),

@@ -79,7 +79,8 @@ struct Flags {
     /// The node's address on the uplink [default: the best one]
     #[arg(long, env = "TARTAN_ADDRESS")]
     address: Option<IpAddr>,
-    /// The address at which other nodes reach this node if it is behind NAT. A list may have one of each family, `IPV4,IPV6`
+    /// The address at which other nodes reach this node if it is behind NAT; a mesh does not need it. A list may have one of each
+    /// family, `IPV4,IPV6`
     /// as a flag (docs/guides/paths.md#nodes-behind-nat) [default: none]
     #[arg(long, env = "TARTAN_PUBLIC_ADDRESS", value_name = "ADDRESS[,ADDRESS]")]
     public_address: Option<PublicAddresses>,

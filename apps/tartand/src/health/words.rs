@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::PeerHealth;
-use tartan_decide::{Carrier, ProbeSummary, World, query};
+use tartan_decide::{Carrier, ProbeSummary, Reason, World, query};
 use tartan_model::{Family, Mtu, NetworkName, NodeId, Path};
 use tartan_probe::{Health, Moment, TargetReport};
 
@@ -71,10 +71,11 @@ pub(crate) fn describe(world: &World, peer: &NodeId, target: &TargetReport, now:
             format!("{}% of the probes {way} are lost; check the links between the nodes", target.loss)
         }
         Health::Works | Health::Unknown => String::new(),
-        Health::Dead => format!(
-            "no answer {way} {silence}{}",
-            cause_of_silence(target.path, carrier, target.host_answers)
-        ),
+        Health::Dead => {
+            let cause = nat_as_cause(world, peer)
+                .unwrap_or_else(|| cause_of_silence(target.path, carrier, target.host_answers));
+            format!("no answer {way} {silence}{cause}")
+        }
         Health::OneWay => {
             let blocked = carrier.filter(|_| target.host_answers != Some(false));
             let blocked =
@@ -103,6 +104,14 @@ pub(super) fn way(path: Path) -> &'static str {
         Path::Sleeve => "through the sleeve",
         Path::Relay => "through the sleeve and another node",
     }
+}
+
+/// Continues a sentence about a silent path, if NAT explains the silence.
+fn nat_as_cause(world: &World, peer: &NodeId) -> Option<String> {
+    let reason = query::blocked_by_nat(world, world.peers.get(peer)?)?;
+    let relay = ", and no relay reaches it; start its agent, and that of a member that is not behind NAT";
+    let needs_relay = matches!(reason, Reason::BlockedByNat { is_encrypted: true, .. });
+    Some(format!(": {reason}{}", if needs_relay { relay } else { "" }))
 }
 
 /// Continues a sentence about a silent path with what a ping of the peer's underlay address shows.

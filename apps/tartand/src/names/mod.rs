@@ -4,7 +4,7 @@ mod directory;
 mod firewall;
 
 use std::convert::Infallible;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
@@ -15,6 +15,7 @@ use tartan_api::container::NAME_SERVERS;
 use tartan_dataplane::name_server::{self, COUNTERS, Listener};
 use tartan_dns::{NameServer, Ports};
 use tartan_kernel::nft::TemporaryTable;
+use tracing::warn;
 
 use crate::cluster::ClusterBackend;
 use crate::containers::InternalSubnets;
@@ -113,6 +114,12 @@ impl Service {
         let listener = |&Ports { address, udp, tcp }: &Ports| Listener { address, udp, tcp };
         let listeners: Vec<Listener> = server.ports().iter().map(listener).collect();
         let table = TemporaryTable::create(&name_server::table(&listeners))?;
+        // A client that keeps its socket would otherwise stay with the resolver that answered while no agent ran.
+        let destinations: Vec<SocketAddr> =
+            addresses.iter().map(|ip| SocketAddr::new(*ip, name_server::PORT)).collect();
+        if let Err(error) = tartan_kernel::forget_redirected(&destinations) {
+            warn!("some DNS clients may still ask the host's resolver: {error}");
+        }
         self.running = Some(Running { addresses, table, drops: FirewallDrops::default(), _server: server });
         Ok(())
     }

@@ -25,6 +25,8 @@ pub(crate) struct RuntimeInterface {
     pub(crate) awaits_labels: bool,
     /// Whether it is not known where Docker has moved it.
     pub(crate) is_outside: bool,
+    /// True if it is confined to its network.
+    pub(crate) is_internal: bool,
     /// The address families for which it has a default route.
     pub(crate) default_routes: Vec<Family>,
     /// True if it has an IPv6 address.
@@ -43,6 +45,7 @@ impl View<'_> {
                 pod: endpoint.pod.clone(),
                 awaits_labels: container.awaits_labels,
                 is_outside: endpoint.is_outside(),
+                is_internal: endpoint.is_internal(),
                 default_routes: endpoint
                     .routes
                     .iter()
@@ -104,7 +107,11 @@ impl View<'_> {
 
     /// Returns a warning if the host's firewall drops containers' DNS queries.
     fn blocked_names(&self) -> Option<Report> {
-        let links = Some(&self.names.report().blocked_links).filter(|links| !links.is_empty())?;
+        // A firewall is right to drop queries from other machines.
+        let uplink = self.state.world().local.uplink().map(|uplink| &uplink.name);
+        let links: Vec<_> =
+            self.names.report().blocked_links.iter().filter(|link| Some(*link) != uplink).collect();
+        let links = Some(links).filter(|links| !links.is_empty())?;
         let message = format!(
             "this host's firewall drops DNS queries from {}, so lookups there are slow or fail; allow UDP and TCP port 53 to \
             {} from these interfaces",

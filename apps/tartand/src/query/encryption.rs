@@ -44,7 +44,9 @@ impl View<'_> {
         let faults = world.peers.path_faults();
         let silent = faults
             .filter(|(peer, path, fault)| *path == Path::Sleeve && !fault.is_partial() && answers(peer));
-        let silent: Vec<NodeId> = silent.map(|(peer, ..)| peer).collect();
+        let is_behind_nat =
+            |id: &NodeId| world.peers.get(id).and_then(|peer| query::blocked_by_nat(world, peer)).is_some();
+        let silent: Vec<NodeId> = silent.map(|(peer, ..)| peer).filter(|peer| !is_behind_nat(peer)).collect();
         self.about_peers(&silent, |peer| {
             let port = world.peers.get(peer)?.sleeve?.port;
             let message = format!(

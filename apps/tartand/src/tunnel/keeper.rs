@@ -18,6 +18,9 @@ use crate::tunnel::PeerStatus;
 /// How often failures of handshakes are looked at.
 const LOOK: Duration = Duration::from_secs(1);
 
+/// The longest pause between calls to a peer that cannot call back.
+const HURRY: Duration = Duration::from_secs(5);
+
 /// Keeps the peers.
 #[derive(Debug)]
 pub(super) struct Keeper {
@@ -35,6 +38,8 @@ pub(super) struct Keeper {
     changed: BTreeSet<NodeId>,
     /// Failures are looked at then.
     look_at: Option<Moment>,
+    /// When to repeat unanswered calls that only this node can make.
+    hurry_at: Option<Moment>,
     work: Work,
 }
 
@@ -64,6 +69,7 @@ impl Keeper {
             in_kernel: BTreeMap::new(),
             unconfirmed: BTreeSet::new(),
             look_at: None,
+            hurry_at: None,
             work: Work::default(),
         };
         keeper.renew_peers();
@@ -139,13 +145,26 @@ impl Keeper {
                     self.engine.iter_mut().for_each(|engine| engine.hurry(now));
                 }
             }
-            Event::Silent(peer) => self.note(peer, |status| status.path.fault = Some(PathFault::NoAnswer)),
+            Event::Silent(peer) => {
+                self.note(peer, |status| status.path.fault = Some(PathFault::NoAnswer));
+                // The peer may have restarted and lost its keys, and it cannot call a node behind NAT.
+                if self.must_call(&peer) {
+                    self.renew(&peer, now);
+                    self.hurry_at.get_or_insert(now + HURRY);
+                }
+            }
             Event::PathMtu(peer, size) => {
                 self.note(peer, |status| status.path.mtu = Mtu::try_from(u32::from(size)).ok());
             }
             Event::Loss(peer, loss) => self.note(peer, |status| status.loss = loss),
             Event::Relayed(peer, relay) => self.note(peer, |status| status.relay = relay),
         }
+    }
+
+    /// Returns true if only this node can begin a handshake with a peer, and the peer does not answer.
+    fn must_call(&self, id: &NodeId) -> bool {
+        let is_silent = self.peers.get(id).is_some_and(|status| status.path.fault.is_some());
+        is_silent && self.setup.peers.get(id).is_some_and(|peer| peer.needs_keepalive && !peer.is_hidden)
     }
 
     fn note(&mut self, peer: NodeId, note: impl FnOnce(&mut PeerStatus)) {
@@ -186,6 +205,11 @@ impl Keeper {
 
     /// Does what is due.
     pub(super) fn tick(&mut self, now: Moment) {
+        if self.hurry_at.take_if(|at| *at <= now).is_some() && self.peers.keys().any(|id| self.must_call(id))
+        {
+            self.engine.iter_mut().for_each(|engine| engine.hurry(now));
+            self.hurry_at = Some(now + HURRY);
+        }
         let Some(engine) = &mut self.engine else { return };
         if engine.due(now).is_some_and(|due| due <= now) {
             engine.tick(now);
@@ -200,7 +224,7 @@ impl Keeper {
     /// When [`Keeper::tick`] is due.
     pub(super) fn due(&self, now: Moment) -> Option<Moment> {
         let engine = self.engine.as_ref().and_then(|engine| engine.due(now));
-        engine.into_iter().chain(self.look_at).min()
+        engine.into_iter().chain(self.look_at).chain(self.hurry_at).min()
     }
 
     /// Returns what has to be done, if there is anything.

@@ -118,7 +118,7 @@ fn from_outside(pool: Cidr, taken: &[Cidr]) -> impl Iterator<Item = (Cidr, Cidr)
 }
 
 /// Returns the parts of a range that do not overlap any of the `taken` ranges.
-fn without(range: Cidr, taken: &[Cidr]) -> Vec<Cidr> {
+pub(crate) fn without(range: Cidr, taken: &[Cidr]) -> Vec<Cidr> {
     let taken: Vec<Cidr> = taken.iter().copied().filter(|other| other.overlaps(&range)).collect();
     if taken.is_empty() {
         return vec![range];

@@ -263,6 +263,14 @@ impl NetworkChange<'_> {
         {
             return Evidence::Doubt(Reason::Fault { peer: peer.name.clone(), fault, carrier }.to_string());
         }
+        let family = selected.underlay.family;
+        let has_nat =
+            own.nat(family).or(peer.nat(family)).is_some() && tartan_paths::is_translated(own, peer, family);
+        if has_nat && !self.after.networks.is_encrypted() {
+            return Evidence::Doubt(
+                Reason::BlockedByNat { peer: peer.name.clone(), is_encrypted: false }.to_string(),
+            );
+        }
         let closed = |port: Port| Evidence::ClosedPort(SocketAddr::new(selected.underlay.remote, port.get()));
         let untested =
             |port| Evidence::Doubt(format!("UDP port {port} carries nothing now, and cannot be tested"));

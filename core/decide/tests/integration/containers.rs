@@ -472,7 +472,7 @@ fn container_routes_coexist_with_docker_routes() {
     };
     // Docker's own routes have the metric 0 and take precedence.
     assert_eq!(add("td0", "default", "10.0.0.2"), (vec!["0.0.0.0/0".into(), "10.0.0.0/16".into()], vec![1]));
-    assert_eq!(add("td1", "other", "10.1.0.2"), (vec!["10.1.0.0/16".into()], vec![2]));
+    assert_eq!(add("td1", "other", "10.1.0.2"), (vec!["0.0.0.0/0".into(), "10.1.0.0/16".into()], vec![2]));
 }
 
 /// podman sets up a container's networks in an arbitrary order that changes with each start.

@@ -174,6 +174,10 @@ impl Ring {
         self.addresses.iter().any(|address| address.port() == 0)
     }
 
+    pub(crate) fn is_dual_stack(&self) -> bool {
+        self.addresses.iter().any(SocketAddr::is_ipv4) && self.addresses.iter().any(SocketAddr::is_ipv6)
+    }
+
     /// Returns true if a member has published one of this node's addresses, as members behind the same router do.
     pub(crate) fn shares_router_with(&self, life: &Life) -> bool {
         self.addresses.iter().any(|own| life.has_address(own.ip()))

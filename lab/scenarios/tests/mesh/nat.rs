@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use tartan_scenarios::policies::only_from;
 use tartan_scenarios::{Lab, Wire, figures, wait_until};
@@ -28,12 +29,26 @@ fn port_preserving_routers() {
 #[test]
 fn random_port_routers() {
     let lab = homes(&[], &["--random-ports"]);
-    let row = peer(&lab, "n4", "n2");
-    assert!(row["path"] == "relay" && row["via"] == "n1", "{row}");
+    wait_until("the public node relays", TIMEOUT, || {
+        ["n2", "n3"]
+            .iter()
+            .map(|node| peer(&lab, "n4", node))
+            .all(|row| row["path"] == "relay" && row["reachable"] == true)
+    });
+    assert_eq!(peer(&lab, "n4", "n2")["via"], "n1");
+    let status = lab.verb("n4", &["status"]).stdout;
+    assert!(!status.contains("UDP port"), "no firewall is to blame: {status}");
     let table = lab.verb("n4", &["peers"]).ok().stdout;
     assert!(table.contains("behind different NAT routers"), "{table}");
     assert_eq!(lab.verb("n4", &["join"]).ok().stdout, "tartan join gossip://172.30.0.1\n");
     recovers_from_changes_of_routers(&lab);
+
+    let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].clone();
+    network["spec"]["encryption"] = "off".into();
+    let file = lab.file("n1", "plain.json");
+    fs::write(&file, network.to_string()).unwrap();
+    let forecast = lab.verb("n1", &["plan", "--check", "-f", file.to_str().unwrap()]);
+    assert!(forecast.code == 1 && forecast.stdout.contains("NAT"), "{forecast:?}");
 
     // Much more than a datagram holds, from one hidden node to all others.
     let file = lab.file("n4", "policies.yaml");
@@ -42,20 +57,58 @@ fn random_port_routers() {
         (0..200).map(|number| only_from(&format!("app{number}"), &["web"])).collect::<Vec<_>>().join("---\n"),
     )
     .unwrap();
-    assert_eq!(lab.verb("n4", &["apply", "--wait", "-f", file.to_str().unwrap()]).ok().stderr, "");
+    let applied = lab.verb("n4", &["apply", "--wait", "-f", file.to_str().unwrap()]).ok();
+    assert!(!applied.stderr.contains("did not confirm"), "{applied:?}");
     lab.lab(&["node", "add", "n5", "--behind-nat", "office"]).ok();
     for node in ["n2", "n5"] {
         assert_eq!(lab.ask(node, &["get", "networkpolicy"]).as_array().unwrap().len(), 200, "{node}");
     }
-    for words in [["fault", "add", "kill", "n4"], ["fault", "rm", "kill", "n4"]] {
-        lab.lab(&words).ok();
+    for verb in ["add", "rm"] {
+        lab.lab(&["fault", verb, "kill", "n4"]).ok();
     }
     assert_full_within_limit(&lab, "an agent behind NAT restarts", Instant::now());
+    lab.lab(&["fault", "add", "stop", "n1"]).ok();
+    wait_until("the missing relay is named", TIMEOUT, || {
+        lab.verb("n4", &["peers"]).stdout.contains("no relay reaches it")
+    });
+    lab.lab(&["fault", "rm", "stop", "n1"]).ok();
+    // New keys wait until those before the last change have expired, which takes 10 s.
+    assert!(lab.full_within(TIMEOUT).is_some(), "{}", all_peers(&lab));
 }
 
 #[test]
 fn routers_that_translate_ipv6() {
-    homes(&["--underlay", "ipv6"], &["--random-ports"]);
+    let lab = homes(&["--underlay", "ipv6"], &["--random-ports"]);
+    // The public node loses its keys, and cannot call the others.
+    for verb in ["add", "rm"] {
+        lab.lab(&["fault", verb, "kill", "n1"]).ok();
+    }
+    assert_full_within_limit(&lab, "the public agent restarts", Instant::now());
+}
+
+#[test]
+fn ipv4_nat_is_found_while_gossip_uses_ipv6() {
+    let lab = mesh(1, &["--pods", "1", "--links", "2", "--underlay", "dual"]);
+    // n2 is on the second link. It joins by IPv6, which is routed, and its IPv4 is masqueraded.
+    lab.lab(&["node", "add", "n2"]).ok();
+    lab.verb("n2", &["node", "leave"]).ok();
+    lab.end_agent("n2", Signal::SIGTERM);
+    lab.on_router(
+        "wire",
+        "nft 'add table ip home
+         add chain ip home out { type nat hook postrouting priority srcnat; }
+         add chain ip home in { type filter hook forward priority filter; }
+         add rule ip home out ip saddr 172.29.0.0/16 masquerade fully-random
+         add rule ip home in ip daddr 172.29.0.0/16 ct state new drop'",
+    );
+    lab.flush_router("wire");
+    let config = lab.file("n2", "tartand.toml");
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace("172.30.0.1", "[fd00:30::1]:8474"))
+        .unwrap();
+    lab.start_healthy("n2");
+    lab.lab(&["pod", "add", "p2", "--node", "n2"]).ok();
+    assert!(lab.full_within(TIMEOUT).is_some(), "{}", lab.verb("n1", &["peers"]).stdout);
+    assert_eq!(peer(&lab, "n1", "n2")["address"], "172.30.255.254");
 }
 
 #[test]
@@ -72,6 +125,11 @@ fn two_nodes_behind_one_router_with_forwarded_ports() {
          add rule ip home in ip daddr 203.0.113.5 meta l4proto { tcp, udp } th dport 9473-9474 dnat to 172.29.0.4'",
     );
     lab.flush_router("wire");
+    // Without settings, the router's forwarding is found for the node that has the default ports.
+    wait_until("n2 is known to be reachable", TIMEOUT, || {
+        lab.verb("n1", &["mesh", "status"]).stdout.contains("203.0.113.5:8474")
+    });
+    assert!(lab.full_within(TIMEOUT).is_some(), "{}", all_peers(&lab));
     lab.configure("n2", "public_address = \"203.0.113.5\"");
     lab.configure("n4", "public_address = \"203.0.113.5\"\nsleeve_port = 9473\nmesh_port = 9474");
     wait_until("the others know both", TIMEOUT, || {

@@ -3,11 +3,11 @@
 use std::fs;
 use std::io::{self, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use tartan_scenarios::{Lab, Small, inside, programs, run_command, wait_until};
 
@@ -43,10 +43,7 @@ fn a_clone_gets_a_new_id_and_the_original_keeps_its_blocks() {
 /// Gives `n3` the disk of `n2`, as if the two machines differed in only one of their ids.
 fn make_clone(lab: &Lab) {
     lab.verb("n3", &["node", "leave"]).ok();
-    let pid = lab.file("n3", "tartand.pid");
-    wait_until("the agent has ended", TIMEOUT, || {
-        fs::read_to_string(&pid).map_or(true, |pid| !Path::new("/proc").join(pid.trim()).exists())
-    });
+    lab.end_agent("n3", Signal::SIGTERM);
     let file = lab.file("n3", "state/machine.json");
     let read = || -> Value { serde_json::from_slice(&fs::read(&file).unwrap()).unwrap() };
     let own = read();

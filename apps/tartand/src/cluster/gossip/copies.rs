@@ -16,7 +16,7 @@ use crate::node::Identity;
 const ATTEMPTS: usize = 3;
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns true if the stored state belongs to a member on another machine. Call this only if the machine's ids have changed, and
+/// Returns true if the member that the stored state belongs to answers on another machine. Call this only if the machine's ids have changed, and
 /// before this agent listens on `port`.
 pub(super) fn is_copy(identity: &Identity, start: Start, port: u16) -> anyhow::Result<bool> {
     let own = Own { node: identity.id, name: identity.name.clone(), machine: identity.machine.number() };
@@ -26,10 +26,6 @@ pub(super) fn is_copy(identity: &Identity, start: Start, port: u16) -> anyhow::R
     let Some(original) = stored.and_then(|value| serde_json::from_slice::<Node>(value).ok()) else {
         return Ok(false);
     };
-    // A renamed node gives up its blocks anyway, so a new id costs nothing and protects an original that is down.
-    if original.name != identity.name {
-        return Ok(true);
-    }
     // A member ignores a hello with its own id.
     let hello =
         Hello::new(NodeId::from_bytes([0; 16]), PublicKey::from_bytes([0; 32]), Some(mesh.charter().id));

@@ -104,8 +104,8 @@ impl Files {
             return Ok(Beginning::Admitted(admission));
         }
         if admission.is_some() {
-            // It has begun there.
-            self.write(&[(ADMISSION.into(), None)], false)?;
+            // It has begun there. If the disk is full, the entry is ignored again at the next start.
+            let _ = self.write(&[(ADMISSION.into(), None)], false);
         }
         let Some(secret) = self.secret()? else {
             warn!("{} is missing: this node joins its mesh again", self.secret.display());

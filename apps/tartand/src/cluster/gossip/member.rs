@@ -256,8 +256,9 @@ impl Member {
                 }
             }
             Output::Fetch(from, token) => outside.sockets.fetch(from, &token, now),
-            Output::Seen(sighting) if is_local(sighting.address) => {}
-            Output::Seen(sighting) => self.change_nat(|nat| nat.note(sighting, now)),
+            Output::Seen(sighting) => {
+                self.change_nat(|nat| nat.note(sighting, is_local(sighting.address), now))
+            }
             Output::Record(key, value) => self.note_record(&key, value.as_deref(), outside.events),
             Output::Synced => {
                 self.is_synced = true;

@@ -308,9 +308,11 @@ fn advice(member: &MemberStatus) -> Option<String> {
     let is_missed = member.state == MemberState::Dead && member.owned > 0;
     is_missed.then(|| {
         let name = &member.name;
-        format!(
-            "start its agent, or let this node reach it; only if its machine is gone for good: tartan mesh forget {name}"
-        )
+        let remedy = match member.behind_nat {
+            Some(_) => "and that of a member that is not behind NAT",
+            None => "or let this node reach it",
+        };
+        format!("start its agent, {remedy}; only if its machine is gone for good: tartan mesh forget {name}")
     })
 }
 

@@ -1,14 +1,20 @@
 //! Decides whether this node is behind NAT, from the source addresses that other members report.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use nix::ifaddrs::getifaddrs;
 use tartan_gossip::{Moment, Sighting};
-use tartan_model::{Family, NatAddress, Node};
+use tartan_model::{Family, NatAddress, Node, NodeId};
 
 /// How long a report stays valid. Members repeat theirs every minute.
 const VALIDITY: Duration = Duration::from_secs(150);
+
+/// In a large mesh, a neighbor hears this node only rarely.
+const NEIGHBOR_VALIDITY: Duration = Duration::from_secs(3600);
+/// The most neighbors that a node publishes.
+const MAX_NEIGHBORS: usize = 256;
 
 /// The NAT in front of this node.
 #[derive(Debug, Default)]
@@ -29,6 +35,8 @@ struct Router {
     seen_at: Moment,
     /// When a member last opened a connection to this node through the router.
     forwarded_at: Option<Moment>,
+    /// The members whose latest report named this node's own address, and when.
+    neighbors: BTreeMap<NodeId, Moment>,
 }
 
 impl OwnNat {
@@ -39,6 +47,7 @@ impl OwnNat {
             is_confirmed: false,
             seen_at: now,
             forwarded_at: nat.is_forwarded.then_some(now),
+            neighbors: nat.neighbors.iter().map(|neighbor| (*neighbor, now)).collect(),
         };
         let mut restored = OwnNat { routers: node.nat.iter().map(router).collect(), ..OwnNat::default() };
         restored.addresses = node.all_addresses().collect();
@@ -50,6 +59,7 @@ impl OwnNat {
         let nat = |router: &Router| NatAddress {
             address: router.address,
             is_forwarded: router.forwarded_at.is_some(),
+            neighbors: router.neighbors.keys().copied().take(MAX_NEIGHBORS).collect(),
         };
         self.routers.iter().map(nat).collect()
     }
@@ -66,10 +76,20 @@ impl OwnNat {
         self.addresses = addresses;
     }
 
-    /// Records a member's report of an address that is not on this machine.
-    pub(super) fn note(&mut self, Sighting { address, before, is_forwarded }: Sighting, now: Moment) {
+    /// Records a member's report. `is_local` tells whether this machine has the reported address.
+    pub(super) fn note(&mut self, sighting: Sighting, is_local: bool, now: Moment) {
+        let Sighting { by, address, before, is_forwarded } = sighting;
         let family = Family::of(address);
-        if self.configured.contains(&family) || self.addresses.iter().all(|own| Family::of(*own) != family) {
+        if let Some(router) = self.routers.iter_mut().find(|router| Family::of(router.address) == family) {
+            match is_local {
+                true => router.neighbors.insert(by, now),
+                false => router.neighbors.remove(&by),
+            };
+        }
+        let Some(own) = self.addresses.iter().find(|own| Family::of(**own) == family) else { return };
+        // A router in front of the member may translate the source of incoming packets. That says nothing about this node.
+        let is_members_router = is_private(address) && !is_private(*own);
+        if is_local || is_members_router || self.configured.contains(&family) {
             return;
         }
         // Members on different sides of nested routers report different addresses. The first one stays until it changes.
@@ -77,7 +97,13 @@ impl OwnNat {
         let is_other = |router: &Router| Family::of(router.address) == family && router.address != address;
         self.routers.retain(|router| !(is_other(router) && is_replaced(router)));
         if self.routers.iter().all(|router| Family::of(router.address) != family) {
-            self.routers.push(Router { address, is_confirmed: true, seen_at: now, forwarded_at: None });
+            self.routers.push(Router {
+                address,
+                is_confirmed: true,
+                seen_at: now,
+                forwarded_at: None,
+                neighbors: BTreeMap::new(),
+            });
         }
         if let Some(router) = self.routers.iter_mut().find(|router| router.address == address) {
             (router.is_confirmed, router.seen_at) = (true, now);
@@ -94,7 +120,16 @@ impl OwnNat {
         self.routers.retain(|router| now < router.seen_at + VALIDITY);
         for router in &mut self.routers {
             router.forwarded_at.take_if(|at| now >= *at + VALIDITY);
+            router.neighbors.retain(|_, at| now < *at + NEIGHBOR_VALIDITY);
         }
+    }
+}
+
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        // Carriers and VPNs use 100.64.0.0/10 (RFC 6598).
+        IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
+        IpAddr::V6(address) => address.is_unique_local(),
     }
 }
 
@@ -119,7 +154,12 @@ mod tests {
 
     fn sighting(address: u8, before: Option<u8>, is_forwarded: bool) -> Sighting {
         let ip = |last| IpAddr::from([203, 0, 113, last]);
-        Sighting { address: ip(address), before: before.map(ip), is_forwarded }
+        Sighting {
+            by: NodeId::from_bytes([2; 16]),
+            address: ip(address),
+            before: before.map(ip),
+            is_forwarded,
+        }
     }
 
     fn shown(nat: &OwnNat) -> Vec<String> {
@@ -129,11 +169,11 @@ mod tests {
     #[test]
     fn first_address_stays_until_a_member_sees_it_change() {
         let mut nat = OwnNat::restore(&node("192.168.1.2/24"), Moment::ZERO);
-        nat.note(sighting(1, None, false), Moment::ZERO);
-        nat.note(sighting(2, None, true), Moment::ZERO);
+        nat.note(sighting(1, None, false), false, Moment::ZERO);
+        nat.note(sighting(2, None, true), false, Moment::ZERO);
         assert_eq!(shown(&nat), ["203.0.113.1 false"]);
-        nat.note(sighting(3, Some(1), true), Moment::ZERO);
-        nat.note(sighting(3, None, false), Moment::ZERO);
+        nat.note(sighting(3, Some(1), true), false, Moment::ZERO);
+        nat.note(sighting(3, None, false), false, Moment::ZERO);
         assert_eq!(shown(&nat), ["203.0.113.3 true"]);
         nat.set_node(&node("192.168.1.2/24"));
         assert_eq!(shown(&nat).len(), 1);
@@ -144,10 +184,10 @@ mod tests {
     #[test]
     fn reports_expire_only_while_other_members_answer() {
         let mut nat = OwnNat::restore(&node("192.168.1.2/24"), Moment::ZERO);
-        nat.note(sighting(1, None, true), Moment::ZERO);
+        nat.note(sighting(1, None, true), false, Moment::ZERO);
         nat.expire(true, VALIDITY);
         assert_eq!(shown(&nat), ["203.0.113.1 true"]);
-        nat.note(sighting(1, None, false), VALIDITY * 2);
+        nat.note(sighting(1, None, false), false, VALIDITY * 2);
         nat.expire(false, VALIDITY * 2);
         assert_eq!(shown(&nat), ["203.0.113.1 false"]);
         nat.expire(false, VALIDITY * 3);
@@ -155,10 +195,32 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_sees_the_own_address_is_a_neighbor() {
+        let mut nat = OwnNat::restore(&node("192.168.1.2/24"), Moment::ZERO);
+        let direct = Sighting { address: [192, 168, 1, 2].into(), ..sighting(1, None, false) };
+        nat.note(sighting(1, None, false), false, Moment::ZERO);
+        nat.note(direct, true, Moment::ZERO);
+        assert_eq!(nat.addresses()[0].neighbors, [direct.by]);
+        nat.note(sighting(1, None, false), false, Moment::ZERO);
+        assert!(nat.addresses()[0].neighbors.is_empty());
+    }
+
+    #[test]
+    fn a_public_node_ignores_reports_of_private_addresses() {
+        let mut nat = OwnNat::restore(&node("198.51.100.2/24"), Moment::ZERO);
+        nat.note(
+            Sighting { address: [172, 17, 0, 1].into(), ..sighting(1, None, false) },
+            false,
+            Moment::ZERO,
+        );
+        assert!(nat.addresses().is_empty());
+    }
+
+    #[test]
     fn configured_public_address_takes_precedence() {
         let node = Node { public_addresses: vec![[203, 0, 113, 9].into()], ..node("192.168.1.2/24") };
         let mut nat = OwnNat::restore(&node, Moment::ZERO);
-        nat.note(sighting(1, None, false), Moment::ZERO);
+        nat.note(sighting(1, None, false), false, Moment::ZERO);
         assert!(shown(&nat).is_empty());
         assert!(is_local([127, 0, 0, 1].into()) && !is_local([203, 0, 113, 9].into()));
     }

@@ -257,6 +257,7 @@ impl Watcher {
             debug!("{failure}");
         }
         self.restore_records(&networks);
+        self.remove_unconfined(&networks, &there);
         let network = self.look_at_network(&networks, &known.pools, is_full)?;
         let containers = self.docker.containers()?;
         let mut described = Ok(());
@@ -281,6 +282,21 @@ impl Watcher {
         for network in networks.iter().filter(|network| network.is_internal) {
             if let Err(error) = self.shared.records.set(&network.id, Some(record)) {
                 warn!("{error}");
+            }
+        }
+    }
+
+    /// Removes interfaces that joined an internal network while its record was lost, because they can reach the outside.
+    fn remove_unconfined(&self, networks: &[Network], interfaces: &[&RuntimeInterface]) {
+        let internal = networks.iter().filter(|network| network.is_internal).flat_map(Network::held);
+        let internal: Vec<IfName> = internal.filter_map(|(_, held)| held.interface()).collect();
+        for open in interfaces.iter().filter(|it| !it.is_internal && internal.contains(&it.key.interface)) {
+            warn!(
+                "{} joined an internal network without its restrictions, and loses that interface; restart it",
+                open.pod
+            );
+            if let Err(failure) = self.shared.delete(open.key.clone(), Instant::now() + LOOP_TIMEOUT) {
+                warn!("{failure}");
             }
         }
     }

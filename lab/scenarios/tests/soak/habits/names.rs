@@ -21,7 +21,9 @@ pub(super) fn one_name_has_all_replicas(n1: &Host, n2: &Host) {
         n2.engine == Engine::Podman
             || succeeds_in(n2, &["tartan"], "busybox grep corp.example /etc/resolv.conf")
     );
-    assert!(succeeds_in(n2, &["tartan"], "timeout 2 nslookup missing.tartan | busybox grep NXDOMAIN"));
+    // With podman, no packet passes until the agent has the container's labels, so the first query may be lost.
+    let missing = "nslookup api1.tartan; timeout 2 nslookup missing.tartan | busybox grep NXDOMAIN";
+    assert!(succeeds_in(n2, &["tartan"], missing));
     // Neither the host nor a container with another server asks the agent by itself.
     n1.wait_for("busybox wget -qO- http://api2.tartan");
     assert!(succeeds_in(n1, &["tartan --dns 192.0.2.2"], "wget -qO- http://api2.tartan"));

@@ -17,6 +17,10 @@ pub(super) fn networks_are_isolated(n1: &Host, n2: &Host) {
             n1.attempt("docker network create -d tartan --ipam-driver tartan --subnet 10.32.0.0/12 front");
         assert!(second.code != 0 && second.stderr.contains("tartan network create"), "{second:?}");
     }
+    if engine == Engine::Podman {
+        let shared = n1.attempt("podman network create -d tartan --internal shared");
+        assert!(shared.code != 0 && shared.stderr.contains("tartan network create"), "{shared:?}");
+    }
     create_network([n1, n2], "front", "");
     create_network([n1, n2], "back", "--internal");
     serve(n2, "db", "--network back --cap-add NET_ADMIN");
@@ -41,6 +45,10 @@ pub(super) fn networks_are_isolated(n1: &Host, n2: &Host) {
         db[0]
     ));
     assert_eq!(n1.page(Some("worker"), outside), None);
+    n1.run("cd /root; echo page >index.html; nohup timeout 30 busybox httpd -f -p 9998 >httpd.log 2>&1 &");
+    let host_service = "169.254.1.53:9998".parse().unwrap();
+    n1.assert_reaches(Some("proxy"), host_service, "page");
+    assert_eq!(n1.page(Some("worker"), host_service), None, "only DNS is open at this address");
     assert!(n1.run("tartan denied").contains("worker"));
     let explained = n1.attempt(&format!("tartan explain {} {outside}", worker[0]));
     assert!(explained.code == 1 && explained.stdout.contains("internal"), "{explained:?}");

@@ -113,13 +113,17 @@ fn ipv4_nat_is_found_while_gossip_uses_ipv6() {
 
 #[test]
 fn two_nodes_behind_one_router_with_forwarded_ports() {
-    // n2 and n4 are on the second link.
+    // n2 and n4 are on the second link. The router must drop new flows to their own addresses, or it would take their packets for
+    // replies and not translate them.
     let lab = mesh(4, &["--pods", "1", "--links", "2"]);
     lab.on_router(
         "wire",
         "nft 'add table ip home
          add chain ip home out { type nat hook postrouting priority srcnat; }
          add chain ip home in { type nat hook prerouting priority dstnat; }
+         add chain ip home through { type filter hook forward priority filter; }
+         add rule ip home through ct status dnat accept
+         add rule ip home through ip daddr 172.29.0.0/16 ct state new drop
          add rule ip home out ip saddr 172.29.0.0/16 ip daddr != 172.29.0.0/16 snat to 203.0.113.5
          add rule ip home in ip daddr 203.0.113.5 meta l4proto { tcp, udp } th dport 8472-8474 dnat to 172.29.0.2
          add rule ip home in ip daddr 203.0.113.5 meta l4proto { tcp, udp } th dport 9473-9474 dnat to 172.29.0.4'",

@@ -19,7 +19,7 @@ pub const COUNTERS: [&str; 2] = ["arrived", "passed"];
 
 /// Before and after the priorities that firewalls use (0 to 10). Tartan's policies come later.
 const AROUND_FIREWALLS: [i32; 2] = [-5, 105];
-/// Before the DNAT of Docker (`NF_IP_PRI_NAT_DST`, -100) and of Tartan's host ports. The first DNAT rule that matches wins.
+/// A priority before the DNAT of Docker (`NF_IP_PRI_NAT_DST`, -100) and of Tartan's host ports. The first DNAT rule that matches wins.
 const BEFORE_PUBLISHED_PORTS: i32 = -110;
 /// After the usual priorities of filters and NAT.
 const AFTER_FILTERS: i32 = 1000;

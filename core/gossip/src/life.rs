@@ -69,7 +69,7 @@ pub(crate) struct Life {
     /// The machine that it runs on.
     pub(crate) machine: u64,
     pub(crate) name: NodeName,
-    /// Where it takes messages. An address with port 0 is that of a NAT router which forwards no port to it.
+    /// The node's gossip addresses. Port 0 marks the address of a NAT router that forwards no ports to the node.
     pub(crate) addresses: Vec<SocketAddr>,
     /// How many numbers of the ring it uses.
     pub(crate) in_use: u16,

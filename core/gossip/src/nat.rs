@@ -17,7 +17,7 @@ const ANCHORS: usize = 2;
 const KEEPALIVE: Moment = Moment::from_secs(2);
 /// The interval at which a dual-stack member sends to its anchors in both families.
 const SURVEY: Moment = Moment::from_secs(30);
-/// The first and the longest interval at which a member is told the address that it is seen at.
+/// The initial and the maximum interval between reports of a member's observed address.
 const FIRST_REPORT: Moment = Moment::from_secs(1);
 const CONFIRMATION: Moment = Moment::from_secs(60);
 

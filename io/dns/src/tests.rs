@@ -20,7 +20,7 @@ use super::*;
 const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 1));
 /// The addresses of the test's resolvers.
 const RESOLVERS: [&str; 2] = ["127.0.53.2", "127.0.53.3"];
-/// The addresses of clients that are containers of Tartan's. Any other client is a guest.
+/// The addresses of clients in Tartan networks. Any other client is a guest.
 const MEMBER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 10));
 const INTERNAL: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 /// How long anything may take.

@@ -89,8 +89,8 @@ impl Lookup {
         };
         Ok(match &self.subject {
             Subject::Apex => Found::Records(Vec::new()),
-            // A container in a network of podman's and one of Tartan's asks both servers, in either order. "No such name" from the
-            // first one would be final.
+            // A container in both a podman network and a Tartan network queries both servers, in either order. NXDOMAIN from
+            // the first server would end the lookup.
             Subject::Podman => Found::Declined,
             Subject::Bare(name) => or(directory.addresses(name, client)?, Found::Elsewhere),
             Subject::InZone(name) => {

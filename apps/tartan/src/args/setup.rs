@@ -69,7 +69,7 @@ pub(crate) struct Join {
     pub(crate) places: SetupPlaces,
 }
 
-/// What to do with networks.
+/// The subcommands of `tartan network`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetworkVerb {
     /// Create a network that is isolated from the others

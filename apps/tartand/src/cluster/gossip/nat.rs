@@ -76,7 +76,7 @@ impl OwnNat {
         self.addresses = addresses;
     }
 
-    /// Records a member's report. `is_local` tells whether this machine has the reported address.
+    /// Records a member's report. `is_local` is true if this machine has the reported address.
     pub(super) fn note(&mut self, sighting: Sighting, is_local: bool, now: Moment) {
         let Sighting { by, address, before, is_forwarded } = sighting;
         let family = Family::of(address);
@@ -111,7 +111,7 @@ impl OwnNat {
         }
     }
 
-    /// Forgets what no member has confirmed for a while. A node that hears nobody keeps everything, but accepts any new report.
+    /// Removes expired reports. While no member is reachable, reports are kept, but any new report replaces them.
     pub(super) fn expire(&mut self, is_alone: bool, now: Moment) {
         for router in self.routers.iter_mut().filter(|_| is_alone) {
             (router.is_confirmed, router.seen_at) = (false, now);

@@ -275,8 +275,8 @@ impl Driver {
 
     /// Publishes a container's ports on the interface that has become its gateway.
     ///
-    /// Docker 28 chooses a gateway for each address family, but says so only if the interface is that of IPv4 alone. It is that of
-    /// IPv6 alone if it has the ports already and is asked again, or if another network of the container has them for IPv4.
+    /// Docker 28 chooses a gateway for each address family, but marks only an IPv4-only gateway in its request. An IPv6-only
+    /// gateway is inferred: the interface already has the ports, or another network of the container holds them for IPv4.
     fn publish(&self, asked: &ProgramConnectivity, until: Instant) -> Result<Value, Failure> {
         let ranges = port_ranges(&asked.options)?;
         if ranges.is_empty() {

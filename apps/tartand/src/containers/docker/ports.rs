@@ -22,7 +22,7 @@ use crate::reply::failure;
 
 /// How often to check whether another call has finished, or whether a port has become free.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long to wait for an interface that is on its way out to release a port.
+/// How long to wait for an interface that is being removed to release a port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chooses, holds and publishes ports, for one call at a time.

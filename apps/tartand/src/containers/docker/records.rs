@@ -18,7 +18,7 @@ const FILE: &str = "docker-networks.json";
 pub(super) struct NetworkRecord {
     /// True if the network was created with `--internal`.
     pub(super) internal: bool,
-    /// True if Docker may choose the network as a container's gateway. Otherwise only the container's first network of Tartan's
+    /// True if Docker may choose the network as a container's gateway. Otherwise only the container's first Tartan network
     /// offers a gateway.
     pub(super) always_offers_gateway: bool,
 }

@@ -48,10 +48,12 @@ pub(crate) struct Policy {
     state: Option<TableState>,
     /// True if this process wrote the table's static chains and sets.
     has_written: bool,
+    /// True if this process has cleared the conntrack marks that predate its table.
+    has_cleared_marks: bool,
 }
 
 /// The state of the policy table that is cached between transactions.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Copy)]
 struct TableState {
     /// The epoch that the table writes into conntrack marks. `None` if the table is missing or its epoch is unreadable.
     epoch: Option<Epoch>,
@@ -84,6 +86,7 @@ impl Policy {
             flags: OWNED,
             state: None,
             has_written: false,
+            has_cleared_marks: false,
         })
     }
 
@@ -102,7 +105,7 @@ impl Policy {
     /// Fails if nftables cannot be read.
     pub(crate) fn read(&mut self) -> Result<Vec<PolicyRow>, KernelError> {
         let Some(found) = self.read_table()? else {
-            self.has_written = false;
+            (self.has_written, self.has_cleared_marks) = (false, false);
             return Ok(Vec::new());
         };
         let is_owned =
@@ -179,7 +182,7 @@ impl Policy {
     fn remove(&mut self) -> Result<bool, Rejections> {
         let mut txn = transaction::Transaction::new(false);
         txn.delete_table();
-        (self.state, self.has_written) = (None, false);
+        (self.state, self.has_written, self.has_cleared_marks) = (None, false, false);
         match self.nft.commit(&txn.finish().0) {
             Err(refused) if !refused.iter().all(|(_, refused)| refused.errno == libc::ENOENT) => {
                 Err(refused.into_iter().map(|(_, refused)| (Origin::Table, refused)).collect())
@@ -191,17 +194,23 @@ impl Policy {
     /// Applies the changes. If they modify interval sets and also advance the epoch, the epoch goes into a second
     /// transaction. The kernel activates interval sets after the rest of a transaction, so a packet could otherwise be
     /// evaluated against the old ranges and marked with the new epoch, and its connection would never be re-evaluated.
+    ///
+    /// Recreating a damaged table modifies all its interval sets. Allowed connections keep their marks during the first
+    /// transaction, so that they are not evaluated against sets that are still empty.
     fn change(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
-        let table = changes
-            .iter()
-            .find_map(RowChange::table)
-            .filter(|_| changes.iter().any(RowChange::modifies_interval_set));
-        let Some(table) = table else { return self.transact(changes) };
-        let epoch = match self.state().map_err(|error| read_failure(&error))?.epoch {
-            Some(epoch) if epoch == table.epoch => return self.transact(changes),
-            Some(epoch) => epoch,
-            None => previous_epoch(table.epoch),
-        };
+        let Some(table) = changes.iter().find_map(RowChange::table) else { return self.transact(changes) };
+        let TableState { epoch: current, is_damaged } =
+            *self.state().map_err(|error| read_failure(&error))?;
+        let has_two_steps = current != Some(table.epoch)
+            && (is_damaged || changes.iter().any(RowChange::modifies_interval_set));
+        if !has_two_steps {
+            self.clear_stale_marks(table.epoch)?;
+            return self.transact(changes);
+        }
+        let epoch = current.unwrap_or(previous_epoch(table.epoch));
+        if current.is_none() {
+            self.clear_stale_marks(epoch)?;
+        }
         let with_old_epoch = PolicyRow::Table(PolicyTable { epoch, ..table.clone() });
         let mut first = changes.to_vec();
         first
@@ -210,6 +219,7 @@ impl Policy {
             .for_each(|change| change.new = Some(&with_old_epoch));
         let is_stale = self.transact(&first)?;
         let new = PolicyRow::Table(table.clone());
+        self.clear_stale_marks(table.epoch)?;
         let advanced = self.transact(&[RowChange { new: Some(&new), old: Some(&with_old_epoch) }]);
         let of_table = |(_, refused): (Origin, Refused)| (Origin::Table, refused);
         advanced
@@ -223,9 +233,8 @@ impl Policy {
     fn transact(&mut self, changes: &[RowChange<'_>]) -> Result<bool, Rejections> {
         let is_damaged = self.state().map_err(|error| read_failure(&error))?.is_damaged;
         let table = changes.iter().find_map(RowChange::table);
-        if let Some(table) = table {
+        if table.is_some() {
             self.adopt().map_err(|error| read_failure(&error))?;
-            self.clear_stale_marks(table.epoch).map_err(|error| read_failure(&error))?;
         }
         let mut mode =
             WriteMode { flags: self.flags, recreate: table.is_some() && is_damaged, one_per_message: false };
@@ -341,14 +350,16 @@ impl Policy {
     ///
     /// Before the epoch enters the lower or upper half of its range, clears the marks of that half. If there was no
     /// table, or a previous agent wrote it, any mark may be old, so all are cleared.
-    fn clear_stale_marks(&mut self, epoch: Epoch) -> Result<(), KernelError> {
-        let previous = self.state()?.epoch.filter(|_| self.has_written);
+    fn clear_stale_marks(&mut self, epoch: Epoch) -> Result<(), Rejections> {
+        let previous =
+            self.state().map_err(|error| read_failure(&error))?.epoch.filter(|_| self.has_cleared_marks);
         let marks = match previous {
             Some(old) if old.is_upper() == epoch.is_upper() => return Ok(()),
             Some(_) => MarkFilter::HalfOf(epoch),
             None => MarkFilter::All,
         };
-        let count = self.connections.clear_marks(marks)?;
+        let count = self.connections.clear_marks(marks).map_err(|error| read_failure(&error))?;
+        self.has_cleared_marks = true;
         tracing::debug!(count, "cleared stale conntrack marks");
         Ok(())
     }

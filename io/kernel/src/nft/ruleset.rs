@@ -220,6 +220,7 @@ impl Ruleset {
             if let Err(error) = self.configure(ruleset) {
                 return vec![Err(step_error(read_error(&error))); steps.len()];
             }
+            self.adopt();
             self.append_update(&mut batch, self.flags);
         }
         for add in [false, true] {
@@ -238,6 +239,20 @@ impl Ruleset {
             self.docker = self.docker.accept_pods(&mut self.nft);
         }
         results
+    }
+
+    /// Takes ownership of tables that a previous agent left. The kernel does not allow adding a base chain in the
+    /// transaction that changes the owner (`nf_tables_addchain`). The tables would then have to be recreated, which drops
+    /// bridged packets while both versions of a chain are hooked. Errors are left to the next transaction.
+    fn adopt(&mut self) {
+        if self.written_fingerprint.is_some() || self.flags == 0 {
+            return;
+        }
+        let mut batch = Batch::default();
+        for family in self.tables().unwrap_or_default() {
+            batch.add_table(family, TABLE, self.flags);
+        }
+        self.nft.commit(&batch).ok();
     }
 
     /// Builds the desired tables. If `wanted` does not specify the optional parts, keeps those that are in the kernel.

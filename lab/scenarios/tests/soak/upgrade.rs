@@ -48,6 +48,10 @@ fn upgrade(spec: &str, old: &Path, new: &Path) -> (usize, usize) {
     run(&hosts[0], &format!("create_network '{spec}'"));
     on_both("eventually tartan status; add_pod client; add_pod server");
     on_both("start_probes");
+    let has_policy = spec != NETWORKS[0];
+    if has_policy {
+        on_both("start_denied_probes");
+    }
     let wait_for_replies = || {
         let before = replies(site.path());
         assert_eq!(before.len(), 8, "two clients, two servers and two families");
@@ -67,9 +71,23 @@ fn upgrade(spec: &str, old: &Path, new: &Path) -> (usize, usize) {
     on_both(
         "add_pod late; for to in $(cat /site/server-*); do eventually ip netns exec late ping -c1 -W1 $to; done",
     );
+    for log in ["denied-n1", "denied-n2"].into_iter().filter(|_| has_policy) {
+        let log = fs::read_to_string(site.path().join(log)).unwrap();
+        assert!(log.contains("no answer yet"), "the denied probes did not run: {log}");
+        assert_eq!(log.lines().find(|line| line.contains(" ttl=")), None, "a denied probe got a reply");
+    }
     let probes = replies(site.path());
     let sent: usize = probes.iter().map(|numbers| numbers.last().unwrap()).sum();
-    (sent, sent - probes.iter().map(BTreeSet::len).sum::<usize>())
+    let lost = sent - probes.iter().map(BTreeSet::len).sum::<usize>();
+    if lost > 0 {
+        for numbers in &probes {
+            let missing: Vec<usize> =
+                (1..*numbers.last().unwrap()).filter(|it| !numbers.contains(it)).collect();
+            println!("lost of {}: {missing:?}", numbers.len());
+        }
+        hosts.iter().for_each(|host| println!("{}", log_of(host)));
+    }
+    (sent, lost)
 }
 
 /// Returns the answered sequence numbers of each probe. They start at 1.
@@ -83,6 +101,9 @@ fn replies(site: &Path) -> Vec<BTreeSet<usize>> {
 #[track_caller]
 fn run(host: &Machine, script: &str) {
     let ran = host.run(&format!("{FUNCTIONS}\n{script}")).unwrap();
-    let log = fs::read_to_string(host.path("/root/tartand.log")).unwrap_or_default();
-    assert!(ran.status.success(), "{script}\n{ran:?}\n{log}");
+    assert!(ran.status.success(), "{script}\n{ran:?}\n{}", log_of(host));
+}
+
+fn log_of(host: &Machine) -> String {
+    fs::read_to_string(host.path("/root/tartand.log")).unwrap_or_default()
 }

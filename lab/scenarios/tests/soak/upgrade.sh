@@ -31,6 +31,7 @@ END
   chmod +x /usr/local/bin/deb-systemd-invoke
   dpkg -i /site/old.deb
   eventually agent_has_version 0.1.0
+  eventually sh -c 'ls /run/bpf | grep node_ipv4'
 }
 
 create_network() {
@@ -52,7 +53,7 @@ add_pod() {
   ip netns add "$1"
   echo '{"cniVersion":"1.0.0","name":"tartan","type":"tartan-cni"}' |
     CNI_COMMAND=ADD CNI_CONTAINERID=$1-$(hostname) CNI_NETNS=/run/netns/$1 CNI_IFNAME=eth0 CNI_PATH=/opt/cni/bin \
-      CNI_ARGS="K8S_POD_NAMESPACE=default;K8S_POD_NAME=$1-$(hostname)" /opt/cni/bin/tartan-cni
+      CNI_ARGS="K8S_POD_NAMESPACE=${2:-default};K8S_POD_NAME=$1-$(hostname)" /opt/cni/bin/tartan-cni
   ip -n "$1" -o address show eth0 scope global | sed -E 's|.*inet6? ([^/]*)/.*|\1|' >"/site/$1-$(hostname)"
 }
 
@@ -65,9 +66,22 @@ start_probes() {
   done
 }
 
+# The policy denies this pod, because it is in another namespace.
+start_denied_probes() {
+  add_pod stranger other
+  for to in $(cat /site/server-*); do
+    setsid ip netns exec stranger ping -n -O -i 0.01 "$to" >>"/site/denied-$(hostname)" 2>&1 &
+  done
+}
+
+table_handle() { nft --handle list table bridge tartan | grep -o -m1 'handle [0-9]*'; }
+
 upgrade_to() {
+  handle=$(table_handle)
   dpkg -i /site/new.deb
   eventually agent_has_version "$1"
   eventually tartan status
   grep 'guards use BPF' /root/tartand.log
+  # Recreating the table would drop bridged packets for a moment.
+  [ "$(table_handle)" = "$handle" ]
 }

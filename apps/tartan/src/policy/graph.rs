@@ -20,6 +20,8 @@ pub(crate) struct Graph<'a> {
     access: BTreeMap<(usize, usize), Access<'a>>,
     /// Whether connections that no rule allows are shown, too.
     shows_default: bool,
+    /// True if a hidden edge may allow connections of only some members of a shown pair.
+    hides_exceptions: bool,
     /// The filter that selected the edges.
     focus: Option<&'a GraphFocus>,
 }
@@ -63,19 +65,36 @@ impl<'a> Graph<'a> {
         shows_default: bool,
         focus: Option<&'a GraphFocus>,
     ) -> Graph<'a> {
-        let shows_default = shows_default || edges.iter().all(|edge| edge.by_default);
-        let shown = edges.iter().filter(|edge| shows_default || !edge.by_default);
+        let shows_default = shows_default || edges.iter().all(is_open_by_default);
+        let shown = edges.iter().filter(|edge| shows_default || !is_open_by_default(edge));
         let groups: BTreeSet<Group<'_>> =
             shown.flat_map(|edge| [&edge.from, &edge.to]).map(Group::of).collect();
         let groups: Vec<Group<'_>> = groups.into_iter().collect();
         let mut access: BTreeMap<(usize, usize), Access<'_>> = BTreeMap::new();
+        let mut hides_exceptions = false;
         for edge in edges {
-            let index = |group| groups.binary_search(&Group::of(group)).ok();
-            if let Some(pair) = index(&edge.from).zip(index(&edge.to)) {
-                access.entry(pair).or_default().0.push(edge);
+            let ends = [&edge.from, &edge.to].map(Group::of);
+            if let [Ok(client), Ok(server)] = ends.map(|end| groups.binary_search(&end)) {
+                access.entry((client, server)).or_default().0.push(edge);
+                continue;
+            }
+            // The ends of a hidden edge may be larger than the shown groups, because filters split groups, and many clients
+            // are merged.
+            let [clients, servers] = ends.map(|end| {
+                let overlapping = groups.iter().enumerate().filter(|(_, group)| end.may_overlap(group));
+                overlapping.map(|(index, group)| (index, end.contains(group))).collect::<Vec<_>>()
+            });
+            for (client, server) in
+                clients.iter().flat_map(|client| servers.iter().map(move |it| (client, it)))
+            {
+                if client.1 && server.1 {
+                    access.entry((client.0, server.0)).or_default().0.push(edge);
+                } else {
+                    hides_exceptions = true;
+                }
             }
         }
-        Graph { groups, access, shows_default, focus }
+        Graph { groups, access, shows_default, hides_exceptions, focus }
     }
 
     /// Returns true if a missing edge between two groups means that their connections are denied.
@@ -90,8 +109,13 @@ impl<'a> Graph<'a> {
 
     /// Returns the pairs of client and server whose ports are shown.
     fn shown(&self) -> impl Iterator<Item = ((usize, usize), &Access<'a>)> {
-        let is_shown = |access: &Access<'_>| self.shows_default || access.kind() != Kind::Default;
-        self.access.iter().filter(move |(_, access)| is_shown(access)).map(|(pair, access)| (*pair, access))
+        self.access.iter().filter(|(_, access)| self.shows(access)).map(|(pair, access)| (*pair, access))
+    }
+
+    /// Returns true if the ports of an access are shown. Default access is shown if a rule denies some of its ports.
+    fn shows(&self, access: &Access<'_>) -> bool {
+        let has_exception = access.0.iter().any(|edge| edge.by_default && !is_open_by_default(edge));
+        self.shows_default || access.kind() != Kind::Default || has_exception
     }
 }
 
@@ -106,6 +130,19 @@ impl<'a> Group<'a> {
             None => Section::Mixed,
         };
         Group { section, names: &group.names, count: group.count }
+    }
+
+    /// Returns true if the group has members whose names are not listed.
+    fn is_partial(&self) -> bool {
+        self.count > self.names.len() as u64
+    }
+
+    fn contains(&self, other: &Group<'_>) -> bool {
+        self == other || !other.is_partial() && other.names.iter().all(|name| self.names.contains(name))
+    }
+
+    fn may_overlap(&self, other: &Group<'_>) -> bool {
+        self.is_partial() || other.is_partial() || other.names.iter().any(|name| self.names.contains(name))
     }
 
     /// Returns the first name without its namespace, and the number of other members.
@@ -175,6 +212,11 @@ impl Access<'_> {
         };
         by_requests.into_iter().flat_map(lines).collect()
     }
+}
+
+/// Returns true if an edge allows a whole protocol without a rule.
+fn is_open_by_default(edge: &GraphEdge) -> bool {
+    edge.by_default && (is_icmp(edge) || edge.ports == ["1-65535"])
 }
 
 fn is_icmp(edge: &GraphEdge) -> bool {
@@ -280,6 +322,31 @@ mod tests {
         };
         // From api to itself, and with the filter also from web to db.
         assert_eq!((unknown_cells(None), unknown_cells(Some(&focus))), (1, 2));
+    }
+
+    #[test]
+    fn default_access_to_a_larger_group_is_not_shown_as_denied() {
+        let open = |from, to| GraphEdge { by_default: true, ..edge(from, to, "tcp", &["1-65535"]) };
+        let svg = |edges: &[GraphEdge]| Matrix::new(&Graph::new(edges, false, None)).unwrap().svg("");
+        let mut edges = vec![
+            edge(&["shop/web"], &["shop/db"], "tcp", &["5432"]),
+            edge(&["other/job"], &["shop/api"], "tcp", &["80"]),
+            open(&["shop/web"], &["shop/api", "other/x"]),
+        ];
+        assert!(svg(&edges).contains("<title>shop/web → shop/api: tcp all (allowed by default"));
+        assert!(svg(&edges).contains(">denied<"));
+        // Only one member of the column's group is reached by default.
+        edges[1] = edge(&["other/job"], &["shop/api", "shop/cache"], "tcp", &["80"]);
+        assert!(svg(&edges).contains(">denied, unless"));
+    }
+
+    #[test]
+    fn a_port_that_a_rule_denies_is_not_hidden() {
+        let but_ssh = edge(&["shop/web"], &["outside"], "tcp", &["1-21", "23-65535"]);
+        let edges = [edges(), vec![GraphEdge { by_default: true, ..but_ssh }]].concat();
+        let graph = Graph::new(&edges, false, None);
+        assert!(dot(&graph).contains("tcp 1-21,23-65535"));
+        assert!(Matrix::new(&graph).unwrap().svg("").contains(">not 22<"));
     }
 
     #[test]

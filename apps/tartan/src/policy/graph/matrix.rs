@@ -17,7 +17,7 @@ const MAX_CELL_LINE: usize = 16;
 const MAX_CELL_LINES: usize = 2;
 /// Sizes in pixels. The font is monospaced, so the width of a text is known.
 const CHARACTER: usize = 7;
-const PADDING: usize = 6;
+const PADDING: usize = 4;
 const LINE: usize = 13;
 const ROW: usize = 30;
 const MARGIN: usize = 16;
@@ -117,11 +117,10 @@ impl<'a> Matrix<'a> {
                     let (from, to, kind) = (row.group.members(), column.group.members(), access.kind());
                     let tooltip =
                         format!("{from} → {to}: {} ({})", access.lines().join("; "), kind.meaning());
-                    let is_shown = self.graph.shows_default || kind != Kind::Default;
                     cell(
                         area,
                         kind.colors().0,
-                        &if is_shown { cell_lines(access) } else { Vec::new() },
+                        &if self.graph.shows(access) { cell_lines(access) } else { Vec::new() },
                         &tooltip,
                     )
                 }
@@ -190,10 +189,13 @@ impl<'a> Matrix<'a> {
     fn meaning_of_empty(&self) -> &'static str {
         let overlaps = |tracks: &[Track<'_>]| {
             let mut seen = BTreeSet::new();
-            let is_partial = tracks.iter().any(|track| track.group.count > track.group.names.len() as u64);
+            let is_partial = tracks.iter().any(|track| track.group.is_partial());
             is_partial || !tracks.iter().flat_map(|track| track.group.names).all(|name| seen.insert(name))
         };
         match overlaps(&self.rows) || overlaps(&self.columns) {
+            _ if self.graph.hides_exceptions => {
+                "denied, unless --all shows a cell for the same pods that allows it"
+            }
             true => "denied, unless another cell for the same pods allows it",
             false => "denied",
         }
@@ -237,7 +239,22 @@ fn cell_lines(access: &Access<'_>) -> Vec<String> {
         *last += " …";
     }
     let bare = |line: &'_ String| if line == "tcp all" { line.clone() } else { line.replace("tcp ", "") };
-    lines.iter().map(|line| shortened(&bare(line), MAX_CELL_LINE)).collect()
+    lines
+        .iter()
+        .map(|line| shortened(&bare(&as_exceptions(line).unwrap_or(line.clone())), MAX_CELL_LINE))
+        .collect()
+}
+
+/// Rewrites a protocol's ports that lack only single ports: `tcp 1-21,23-65535` becomes `tcp not 22`.
+fn as_exceptions(line: &str) -> Option<String> {
+    let (protocol, ranges) = line.split_once(" 1-")?;
+    let gap = |gap: &str| {
+        let (last, next) = gap.split_once(',')?;
+        let port = last.parse::<u32>().ok()? + 1;
+        (next.parse() == Ok(port + 1)).then(|| port.to_string())
+    };
+    let ports: Option<Vec<String>> = ranges.strip_suffix("-65535")?.split('-').map(gap).collect();
+    Some(format!("{protocol} not {}", ports?.join(",")))
 }
 
 fn cell((x, y, width, height): Area, color: &str, lines: &[String], tooltip: &str) -> String {

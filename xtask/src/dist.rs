@@ -42,7 +42,8 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("fish", "usr/share/fish/vendor_completions.d/tartan.fish"),
 ];
 /// The pages that help texts name, and the pages that those link to.
-const PAGES: [&str; 5] = ["README.md", "CHANGELOG.md", "SECURITY.md", "bench", "docs"];
+const PAGES: [&str; 7] =
+    ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "bench", "docs"];
 const DOCUMENTATION: &str = "usr/share/doc/tartan";
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -81,7 +81,7 @@ enum Verb {
     /// Measure and write bench/RESULTS.md (root).
     #[command(after_help = "Example:\n  cargo xtask bench && git diff bench/RESULTS.md")]
     Bench,
-    /// Run the long tests (random faults, killed agents, thousands of pods) and write bench/SOAK.md (root).
+    /// Run the long tests (random faults, killed agents, thousands of pods) and print their results (root).
     Soak(soak::Options),
 }
 

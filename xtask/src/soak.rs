@@ -25,8 +25,8 @@ Examples:
   cargo xtask soak --only sets --only sleeve   two rows, by the test programs of `cargo xtask test`
   cargo xtask soak --only kills                a row with times: first everything is built for release";
 
-/// Where the table goes, below the workspace.
-const OUTPUT: &str = "bench/SOAK.md";
+/// Where the table of a complete run goes, below the workspace. `bench/SOAK.md` summarizes it.
+const OUTPUT: &str = "target/soak.md";
 /// Begins a row that a test prints, wherever it stands in a line.
 const MARK: &str = "SOAK-ROW ";
 const HEADER: &str = "| what | figure | aim | took |\n|---|---|---|---|\n";
@@ -38,7 +38,7 @@ const LOOK: Duration = Duration::from_millis(100);
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Run only this row (may be given several times); the file stays as it is.
+    /// Run only this row (may be given several times); target/soak.md is then not written.
     #[arg(long, value_name = "NAME", value_parser = rows::names())]
     only: Vec<String>,
 }

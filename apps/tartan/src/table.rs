@@ -17,8 +17,9 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use tartan_api::verb::{
-    Action, AgentState, Applied, ClusterEndpointRow, EndpointRow, FastPathStatus, Guards, IpamRow, Left, NextHopRow, NodeRow,
-    PeerHealth, PeerRow, Plan, RouteRow, Setting, Status, UninstallPlan, Uninstalled, UplinkStatus,
+    Action, AgentState, Applied, ClusterEndpointRow, EndpointRow, FastPathStatus, Guards, IpamRow, Left,
+    NextHopRow, NodeRow, PeerHealth, PeerRow, Plan, RouteRow, Setting, Status, UninstallPlan, Uninstalled,
+    UplinkStatus,
 };
 use tartan_model::{Attachment, HealthState, HostPort};
 

@@ -87,7 +87,9 @@ impl FlowCache {
             }
         }
         let object = to("load the BPF programs", object.load())?;
-        let pair = |ingress, egress| Ok::<_, BpfError>([Classifier::of(&object, ingress)?, Classifier::of(&object, egress)?]);
+        let pair = |ingress, egress| {
+            Ok::<_, BpfError>([Classifier::of(&object, ingress)?, Classifier::of(&object, egress)?])
+        };
         let cache = FlowCache {
             pod: pair(pod_link::PROGRAM, "tartan_to_pod")?,
             tunnel: pair("tartan_tunnel", "tartan_to_tun")?,
@@ -147,8 +149,10 @@ impl FlowCache {
     fn write_settings(&mut self, generation: u32) -> Result<(), BpfError> {
         self.generation = generation;
         let timeout = i32::try_from(self.options.established_timeout.as_millis()).unwrap_or(i32::MAX);
-        let words = [generation, timeout.cast_unsigned(), self.options.decapsulating_link.unwrap_or(0), self.seed];
-        let written = self.settings.update(&ONLY_KEY, words.map(u32::to_ne_bytes).as_flattened(), MapFlags::ANY);
+        let words =
+            [generation, timeout.cast_unsigned(), self.options.decapsulating_link.unwrap_or(0), self.seed];
+        let written =
+            self.settings.update(&ONLY_KEY, words.map(u32::to_ne_bytes).as_flattened(), MapFlags::ANY);
         to("write the flow cache's settings", written)
     }
 
@@ -159,7 +163,8 @@ impl FlowCache {
     #[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
     pub fn usage(&self) -> Result<CacheUsage, BpfError> {
         let action = "read the flow cache's counters";
-        let processors = to(action, self.observations.lookup_percpu(&ONLY_KEY, MapFlags::ANY))?.unwrap_or_default();
+        let processors =
+            to(action, self.observations.lookup_percpu(&ONLY_KEY, MapFlags::ANY))?.unwrap_or_default();
         let sum = |field: usize| {
             let counters = processors.iter().filter_map(|bytes| bytes.as_chunks().0.get(field).copied());
             counters.map(u64::from_ne_bytes).sum()

@@ -49,7 +49,11 @@ impl Slot {
 
     fn tc_hook(self, program: BorrowedFd<'_>) -> TcHook {
         let mut builder = TcHookBuilder::new(program);
-        builder.ifindex(self.link.cast_signed()).replace(true).handle(self.handle).priority(self.priority.into());
+        builder
+            .ifindex(self.link.cast_signed())
+            .replace(true)
+            .handle(self.handle)
+            .priority(self.priority.into());
         builder.hook(match self.hook {
             Hook::Ingress => TC_INGRESS,
             Hook::Egress => TC_EGRESS,
@@ -69,7 +73,10 @@ impl Classifier {
         let program = object.progs().find(|program| program.name() == name).ok_or(BpfError::Missing(name))?;
         let program = program.as_fd().try_clone_to_owned().map_err(libbpf_rs::Error::from);
         let program = to("keep the descriptor of a BPF program", program)?;
-        Ok(Classifier { id: to("read the id of a BPF program", Program::id_from_fd(program.as_fd()))?, program })
+        Ok(Classifier {
+            id: to("read the id of a BPF program", Program::id_from_fd(program.as_fd()))?,
+            program,
+        })
     }
 
     /// Returns the kernel's ID of the program.

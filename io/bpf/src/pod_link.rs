@@ -17,7 +17,9 @@ pub(crate) const PROGRAM: &str = "tartan_pod";
 pub fn unguard(link: u32) {
     detach_from_tcx(link);
     if let Err(error) = Slot::of_guard(link).clear() {
-        tracing::warn!("cannot remove the BPF guard of interface {link}, which now uses nftables anti-spoofing: {error}");
+        tracing::warn!(
+            "cannot remove the BPF guard of interface {link}, which now uses nftables anti-spoofing: {error}"
+        );
     }
 }
 

@@ -6,7 +6,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
 use libbpf_rs::libbpf_sys::{
-    BPF_TCX_INGRESS, bpf_prog_attach_opts, bpf_prog_detach_opts, bpf_prog_get_info_by_fd, bpf_prog_info, bpf_prog_query_opts,
+    BPF_TCX_INGRESS, bpf_prog_attach_opts, bpf_prog_detach_opts, bpf_prog_get_info_by_fd, bpf_prog_info,
+    bpf_prog_query_opts,
 };
 
 /// The most programs that a link can have at tcx (`BPF_MPROG_MAX`).

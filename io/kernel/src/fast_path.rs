@@ -97,7 +97,11 @@ impl FastPath {
     }
 
     /// Attaches the cache to the links of `setup`, and removes it from all others. After an error, no link has it.
-    pub(crate) fn apply(&mut self, node: &mut Node<'_>, setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+    pub(crate) fn apply(
+        &mut self,
+        node: &mut Node<'_>,
+        setup: Option<&FastPathSetup>,
+    ) -> Result<(), FastPathError> {
         if self.cache.is_some() && self.has_guard != node.guards.is_some() {
             self.remove(node);
         }
@@ -129,7 +133,8 @@ impl FastPath {
             }
         }
         let uplink = setup.uplink.as_ref().filter(|_| setup.decapsulates);
-        let decapsulating_link = uplink.and_then(|uplink| node.links.indexes().find(|(name, _)| *name == uplink));
+        let decapsulating_link =
+            uplink.and_then(|uplink| node.links.indexes().find(|(name, _)| *name == uplink));
         let established_timeout = node.prepare_conntrack()?;
         let decapsulating_link = decapsulating_link.map(|(_, index)| index);
         Ok(cache.configure(CacheOptions { established_timeout, decapsulating_link })?)
@@ -178,7 +183,9 @@ impl Node<'_> {
             } else if setup.uplink.as_ref() == Some(name) || setup.router_links.contains(name) {
                 match self.links.summary(index) {
                     Some(link) if link.mac.is_none() => return Err(FastPathError::NoEthernet(name.clone())),
-                    Some(link) if link.kind == Some(LinkKind::Bridge) => return Err(FastPathError::Bridge(name.clone())),
+                    Some(link) if link.kind == Some(LinkKind::Bridge) => {
+                        return Err(FastPathError::Bridge(name.clone()));
+                    }
                     _ => roles.insert(index, LinkRole::Uplink),
                 };
             }
@@ -193,7 +200,9 @@ impl Node<'_> {
             Ok(Attached::Yes) => return Ok(()),
             Ok(Attached::Occupied) if role != LinkRole::Pod => return Err(FastPathError::IngressQdisc(name)),
             Ok(Attached::Occupied) => {
-                tracing::info!("{name} does not use the fast path, because of its existing tc filters or qdisc");
+                tracing::info!(
+                    "{name} does not use the fast path, because of its existing tc filters or qdisc"
+                );
             }
             Err(_) if self.is_gone(link) => return Ok(()),
             Err(error) if role != LinkRole::Pod => return Err(FastPathError::Attach(name, error)),
@@ -232,10 +241,13 @@ impl Node<'_> {
     fn prepare_conntrack(&self) -> Result<Duration, FastPathError> {
         for key in [SysctlKey::TcpBeLiberal, SysctlKey::TcpIgnoreInvalidRst] {
             let path = key.path();
-            self.settings.set(self.netns, &Sysctl { key, value: 1 }).map_err(|error| FastPathError::Sysctl(path, error))?;
+            self.settings
+                .set(self.netns, &Sysctl { key, value: 1 })
+                .map_err(|error| FastPathError::Sysctl(path, error))?;
         }
         let key = SysctlKey::TcpTimeoutEstablished;
-        let found = self.settings.read(self.netns, std::slice::from_ref(&key)).ok().and_then(|mut found| found.pop());
+        let found =
+            self.settings.read(self.netns, std::slice::from_ref(&key)).ok().and_then(|mut found| found.pop());
         let missing = || FastPathError::Sysctl(key.path(), Refused::from_errno(libc::ENOENT));
         Ok(Duration::from_secs(found.ok_or_else(missing)?.value.into()))
     }

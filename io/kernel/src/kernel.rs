@@ -10,7 +10,8 @@ use netlink_packet_route::route::{RouteProtocol, RouteType};
 use tartan_bpf::{BpfError, CacheUsage, Pins};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
-    Connection, DockerHost, FastPathSetup, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route, Row, SysctlKey,
+    Connection, DockerHost, FastPathSetup, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route,
+    Row, SysctlKey,
 };
 use tartan_model::{Family, IfName, Mac};
 
@@ -26,7 +27,8 @@ use crate::routes::uses_owned_link;
 use crate::sysctl::{Settings, Watch};
 use crate::xfrm::Xfrm;
 use crate::{
-    Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft, qdisc, tables,
+    Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft,
+    qdisc, tables,
 };
 
 /// Reads, changes and monitors the kernel's network state in one network namespace.
@@ -80,7 +82,13 @@ impl Filter {
     fn open() -> Result<Filter, KernelError> {
         // Subscribe to notifications first, so that no change is missed.
         let listener = nft::Listener::open()?;
-        Ok(Filter { ruleset: nft::Ruleset::open()?, policy: nft::Policy::open()?, listener, foreign: None, has_unread_limits: true })
+        Ok(Filter {
+            ruleset: nft::Ruleset::open()?,
+            policy: nft::Policy::open()?,
+            listener,
+            foreign: None,
+            has_unread_limits: true,
+        })
     }
 
     /// Returns the nftables changes reported since the last call.

@@ -164,10 +164,12 @@ impl Leftovers {
             Removal::DockerRule(family) => {
                 self.nft.as_mut().map_or(Ok(()), |nft| docker::remove(nft, *family))
             }
-            Removal::FlowCache(link) => match (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).detach() {
-                Err(KernelError::Refused { source, .. }) => Err(source),
-                other => other.map_err(|error| Refused { errno: libc::EIO, text: error.to_string() }),
-            },
+            Removal::FlowCache(link) => {
+                match (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).detach() {
+                    Err(KernelError::Refused { source, .. }) => Err(source),
+                    other => other.map_err(|error| Refused { errno: libc::EIO, text: error.to_string() }),
+                }
+            }
             Removal::Programs => self.pins.remove().map_err(|error| Refused::from_io(&error)),
             Removal::Table(family, name) => {
                 let Some(nft) = &mut self.nft else { return Ok(()) };

@@ -237,7 +237,14 @@ impl Links {
 
 impl LinkSummary {
     pub(crate) fn new(seen: &LinkInfo, ours: bool) -> LinkSummary {
-        LinkSummary { name: seen.name.clone(), ours, up: seen.up, mtu: seen.mtu, mac: seen.mac, kind: seen.kind.clone() }
+        LinkSummary {
+            name: seen.name.clone(),
+            ours,
+            up: seen.up,
+            mtu: seen.mtu,
+            mac: seen.mac,
+            kind: seen.kind.clone(),
+        }
     }
 }
 

@@ -74,7 +74,8 @@ pub(crate) fn links_with_clsact(rtnl: &mut Rtnl) -> Result<Vec<u32>, KernelError
 pub(crate) fn filters(rtnl: &mut Rtnl, link: u32) -> Result<Vec<Filter>, KernelError> {
     let mut filters = Vec::new();
     for (hook, minor) in [(Hook::Ingress, TC_H_MIN_INGRESS), (Hook::Egress, TC_H_MIN_EGRESS)] {
-        let dump = rtnl.dump(&RouteNetlinkMessage::GetTrafficFilter(message(link, TcHandle { major: MAJOR, minor })))?;
+        let dump = rtnl
+            .dump(&RouteNetlinkMessage::GetTrafficFilter(message(link, TcHandle { major: MAJOR, minor })))?;
         // In struct tcmsg, the handle is at offset 8, and the priority is the upper half of the word at offset 16. A message
         // without a handle describes a priority, not a classifier.
         filters.extend(dump.messages().filter(|message| message.word(8) != 0).map(|message| Filter {

@@ -73,6 +73,10 @@ impl FastPathSync {
         self.due
     }
 
+    pub(super) fn is_active(&self) -> bool {
+        self.reason.is_none()
+    }
+
     /// Records that a network, the uplink or a pod has changed.
     pub(super) fn mark_stale(&mut self) {
         self.is_stale = true;
@@ -118,7 +122,12 @@ impl FastPathSync {
         self.reason = reason;
     }
 
-    fn activate(&mut self, kernel: &mut impl NodeKernel, mut setup: FastPathSetup, now: Instant) -> Result<(), String> {
+    fn activate(
+        &mut self,
+        kernel: &mut impl NodeKernel,
+        mut setup: FastPathSetup,
+        now: Instant,
+    ) -> Result<(), String> {
         self.limits.update(kernel, now);
         if kernel.has_unread_limits() {
             self.wake_at(self.limits.next_read);
@@ -144,7 +153,8 @@ impl FastPathSync {
             Some(known) => known.get(link).copied().unwrap_or(now + PLUGIN_TIME),
             None => now,
         };
-        let pods: BTreeMap<IfName, Instant> = setup.pods.iter().map(|link| (link.clone(), start(link))).collect();
+        let pods: BTreeMap<IfName, Instant> =
+            setup.pods.iter().map(|link| (link.clone(), start(link))).collect();
         for (link, start) in pods.iter().filter(|(_, start)| **start > now) {
             setup.pods.remove(link);
             self.wake_at(*start);
@@ -158,7 +168,15 @@ impl FastPathSync {
 
     pub(super) fn status(&self) -> FastPathStatus {
         let CacheUsage { hits, misses, bytes, entries, capacity } = self.usage;
-        FastPathStatus { active: self.reason.is_none(), reason: self.reason.clone(), hits, misses, bytes, entries, capacity }
+        FastPathStatus {
+            active: self.is_active(),
+            reason: self.reason.clone(),
+            hits,
+            misses,
+            bytes,
+            entries,
+            capacity,
+        }
     }
 }
 

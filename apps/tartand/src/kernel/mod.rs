@@ -290,11 +290,14 @@ impl<K: NodeKernel> KernelSync<K> {
         }
     }
 
-    /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay.
-    pub(crate) fn settle_fast_path(&mut self, world: &World, now: Instant) {
+    /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay. Returns
+    /// true if the cache was loaded just now, which takes about 0.1 s.
+    pub(crate) fn settle_fast_path(&mut self, world: &World, now: Instant) -> bool {
+        let was_active = self.view.fast_path.is_active();
         if self.is_cleared || world.local.in_sync() {
             self.view.fast_path.settle(&mut self.kernel, Some(world).filter(|_| !self.is_cleared), now);
         }
+        !was_active && self.view.fast_path.is_active()
     }
 
     /// Takes in whether the kernel could be read, if it had to be.

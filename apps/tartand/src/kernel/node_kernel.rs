@@ -13,8 +13,8 @@ use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, FastPathSetup, ForeignChain, NetnsToken};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
-    BpfError, CacheUsage, DenialLog, Denied, FastPathError, FdbUsage, ForeignLimit, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection,
-    supports_address_protocol,
+    BpfError, CacheUsage, DenialLog, Denied, FastPathError, FdbUsage, ForeignLimit, Kernel, KernelError,
+    Marks, NetnsError, RouteMatch, TcpConnection, supports_address_protocol,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
 use tartan_reconcile::Dataplane;

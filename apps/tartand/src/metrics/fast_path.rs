@@ -21,7 +21,11 @@ impl FastPathMetrics {
     pub(super) fn register(&self, of: &mut Registry) {
         of.register("active", "1 if the flow cache forwards packets", self.active.clone());
         of.register("hits", "Packets that the flow cache forwarded", self.hits.clone());
-        of.register("misses", "TCP and UDP packets of pods that the kernel forwarded instead", self.misses.clone());
+        of.register(
+            "misses",
+            "TCP and UDP packets of pods that the kernel forwarded instead",
+            self.misses.clone(),
+        );
         of.register("bytes", "IP bytes that the flow cache forwarded", self.bytes.clone());
         of.register("entries", "Entries of the flow cache that are in use", self.entries.clone());
         of.register("capacity", "Maximum number of entries of the flow cache", self.capacity.clone());

@@ -35,7 +35,8 @@ pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
     }
     let endpoints = world.workloads.endpoints().map(|attached| &attached.endpoint);
     let pods = endpoints.filter(|pod| networks.iter().any(|network| network.name == pod.network));
-    let has_device = |it: &&&Network| it.paths.contains(&Path::Vxlan) && it.vxlan.driver == VxlanDriver::Kernel;
+    let has_device =
+        |it: &&&Network| it.paths.contains(&Path::Vxlan) && it.vxlan.driver == VxlanDriver::Kernel;
     let tunnels = networks.iter().filter(has_device).flat_map(|network| {
         world.local.uplink_addresses().map(|local| vxlan_device(network.vxlan.vni, local.family()))
     });

@@ -27,7 +27,12 @@ impl Transport {
     pub fn take_from(spec: &mut Spec) -> Option<Transport> {
         let paths = spec.paths.take_if(|paths| paths.iter().any(|path| path.is_by_agents()));
         let encryption = spec.encryption.take_if(|encryption| *encryption != Encryption::Off);
-        let transport = Transport { paths, encryption, service_mesh: spec.service_mesh.take(), fast_path: spec.fast_path.take() };
+        let transport = Transport {
+            paths,
+            encryption,
+            service_mesh: spec.service_mesh.take(),
+            fast_path: spec.fast_path.take(),
+        };
         spec.paths = spec.paths.take().or_else(|| transport.other_paths());
         (transport != Transport::default()).then_some(transport)
     }

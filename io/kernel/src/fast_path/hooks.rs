@@ -67,7 +67,8 @@ impl LinkHooks<'_> {
         if self.guards.is_some_and(|guards| guards.guard_temporarily(self.link).is_err()) {
             return Ok(false);
         }
-        let replaced = tc::remove_hooks(self.rtnl, self.link).and_then(|()| tc::ensure_clsact(self.rtnl, self.link));
+        let replaced =
+            tc::remove_hooks(self.rtnl, self.link).and_then(|()| tc::ensure_clsact(self.rtnl, self.link));
         replaced.map_err(|error| self.refused(error))?;
         self.guards.map_or(Ok(()), |guards| guards.guard(self.link))?;
         Ok(true)
@@ -95,7 +96,11 @@ impl LinkHooks<'_> {
     }
 
     fn refused(&self, source: Refused) -> KernelError {
-        KernelError::Refused { action: "change the qdisc of", object: format!("interface {}", self.link), source }
+        KernelError::Refused {
+            action: "change the qdisc of",
+            object: format!("interface {}", self.link),
+            source,
+        }
     }
 }
 

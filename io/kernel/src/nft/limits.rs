@@ -55,7 +55,9 @@ pub(super) fn find_any(nft: &mut Nftables) -> Result<Option<ForeignLimit>, Kerne
     for (nfproto, family) in foreign::FAMILIES.into_iter().chain([(NFPROTO_NETDEV, "netdev")]) {
         let entry = |body: &[u8]| entry_chain(nfproto, body);
         let mut entries: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (table, chain) in nft.dump_nfproto(NFT_MSG_GETCHAIN, nfproto, &Attributes::default(), usize::MAX, entry)? {
+        for (table, chain) in
+            nft.dump_nfproto(NFT_MSG_GETCHAIN, nfproto, &Attributes::default(), usize::MAX, entry)?
+        {
             entries.entry(table).or_default().push(chain);
         }
         for (table, chains) in entries {
@@ -73,7 +75,8 @@ fn entry_chain(nfproto: u8, body: &[u8]) -> Option<(String, String)> {
     let is_forwarding = nfproto == NFPROTO_NETDEV || !matches!(hook, NF_INET_LOCAL_IN | NF_INET_LOCAL_OUT);
     // NAT chains see only the first packet of a connection, which is never cached.
     let is_filter = text(body, NFTA_CHAIN_TYPE)? != "nat";
-    let table = text(body, NFTA_CHAIN_TABLE).filter(|table| is_forwarding && is_filter && !foreign::is_own_table(table))?;
+    let table = text(body, NFTA_CHAIN_TABLE)
+        .filter(|table| is_forwarding && is_filter && !foreign::is_own_table(table))?;
     Some((table.into(), text(body, NFTA_CHAIN_NAME)?.into()))
 }
 
@@ -87,7 +90,8 @@ impl Table<'_> {
     /// Follows the jumps from the `pending` chains. Returns the first chain with a limit.
     fn search(&mut self, mut pending: Vec<String>) -> Result<Option<(String, Kind)>, KernelError> {
         let limited_set = |body: &[u8]| Some((text(body, NFTA_SET_NAME)?.to_owned(), limit_of_set(body)?));
-        let sets: BTreeMap<String, Kind> = self.dump(NFT_MSG_GETSET, None, limited_set)?.into_iter().collect();
+        let sets: BTreeMap<String, Kind> =
+            self.dump(NFT_MSG_GETSET, None, limited_set)?.into_iter().collect();
         let mut chains: BTreeMap<String, Vec<Finding>> = BTreeMap::new();
         for (chain, findings) in self.dump(NFT_MSG_GETRULE, None, findings_of_rule)? {
             chains.entry(chain).or_default().extend(findings);
@@ -106,7 +110,8 @@ impl Table<'_> {
                     }
                     Finding::Jump(target) => pending.push(target),
                     Finding::VerdictMap(map) if seen_maps.insert(map.clone()) => {
-                        pending.extend(self.dump(NFT_MSG_GETSETELEM, Some(&map), targets_of_elements)?.concat());
+                        pending
+                            .extend(self.dump(NFT_MSG_GETSETELEM, Some(&map), targets_of_elements)?.concat());
                     }
                     Finding::Set(_) | Finding::VerdictMap(_) => {}
                 }
@@ -116,7 +121,12 @@ impl Table<'_> {
     }
 
     /// Dumps the table's sets or rules, or the elements of one set. The table's name is attribute 1 of each.
-    fn dump<T>(&mut self, kind: u8, set: Option<&str>, read: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<T>, KernelError> {
+    fn dump<T>(
+        &mut self,
+        kind: u8,
+        set: Option<&str>,
+        read: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<Vec<T>, KernelError> {
         let table = Attributes::default().text(NFTA_TABLE_NAME, self.name);
         let filter = set.into_iter().fold(table, |filter, set| filter.text(NFTA_SET_ELEM_LIST_SET, set));
         let of_table = |body: &[u8]| (text(body, NFTA_TABLE_NAME)? == self.name).then(|| read(body))?;

@@ -11,8 +11,8 @@ use super::uapi::*;
 use super::{docker, elements, foreign, policy, socket};
 use crate::KernelError;
 use crate::buffers;
-use crate::wire;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
+use crate::wire;
 
 /// Size of the receive buffer, in which notifications wait until they are read.
 const RECEIVE_BUFFER_SIZE: usize = 4 << 20;

@@ -211,7 +211,8 @@ impl ClusterBackend for GossipCluster {
                 return reply.send(Err(refusal));
             }
             let deleted = objects::delete(member.mesh(), kind, &name);
-            let deleted = deleted.map(|inputs| inputs.into_iter().for_each(|input| member.handle(input, thread::now())));
+            let deleted = deleted
+                .map(|inputs| inputs.into_iter().for_each(|input| member.handle(input, thread::now())));
             member.tell_afterwards(move || reply.send(deleted));
         })
     }

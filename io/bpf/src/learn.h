@@ -92,7 +92,8 @@ noinline void record(struct __sk_buff *skb, struct observation *observation, con
 		note_datagram(observation->slot, action);
 	store(observation->slot, flow);
 	observation->progress = LEARNED;
-	observation->is_to_tunnel = kind == TUNNEL_LINK;
+	// Encapsulating in BPF would skip a qdisc on the VXLAN device.
+	observation->is_to_tunnel = kind == TUNNEL_LINK && !has_qdisc(skb);
 	if (kind == TUNNEL_LINK)
 		skb->tc_index = observation->number;
 }
@@ -205,7 +206,7 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 	if (is_observed && observation->progress == LEARNED) {
 		if (kind == UPLINK && observation->is_to_tunnel)
 			learn_encapsulation(skb, observation);
-		else if (skb->ifindex != observation->flow.action.link)
+		else if (kind != UPLINK && skb->ifindex != observation->flow.action.link)
 			forget(observation); // a bridge floods the frame to several ports
 		return;
 	}

@@ -32,6 +32,8 @@ pub enum FastPathError {
     Bridge(IfName),
     #[error("another program has added the qdisc `ingress` to {0}; use the qdisc `clsact` instead")]
     IngressQdisc(IfName),
+    #[error("{0} has another program's tc filter or qdisc `ingress`, which cached packets would bypass")]
+    TunnelFilter(IfName),
     #[error("cannot attach the flow cache to {0}")]
     Attach(IfName, #[source] KernelError),
     #[error("cannot access the sysctl {0}")]
@@ -198,7 +200,12 @@ impl Node<'_> {
         let Some(name) = self.links.name(link).cloned() else { return Ok(()) };
         match self.hooks(link).attach(cache, role) {
             Ok(Attached::Yes) => return Ok(()),
-            Ok(Attached::Occupied) if role != LinkRole::Pod => return Err(FastPathError::IngressQdisc(name)),
+            Ok(Attached::Occupied) if role == LinkRole::Tunnel => {
+                return Err(FastPathError::TunnelFilter(name));
+            }
+            Ok(Attached::Occupied) if role == LinkRole::Uplink => {
+                return Err(FastPathError::IngressQdisc(name));
+            }
             Ok(Attached::Occupied) => {
                 tracing::info!(
                     "{name} does not use the fast path, because of its existing tc filters or qdisc"

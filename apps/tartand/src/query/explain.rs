@@ -59,7 +59,7 @@ impl View<'_> {
         Ok(told)
     }
 
-    /// Returns true if this node's flow cache forwards a connection. The sleeve, IPsec without VXLAN and connections to the node
+    /// Returns true if this node's flow cache forwards a connection. The sleeve, Open vSwitch, IPsec without VXLAN and connections to the node
     /// itself always take the kernel's path.
     fn is_cached(&self, asked: &Explain, told: &Explanation) -> bool {
         let world = self.state.world();
@@ -69,7 +69,8 @@ impl View<'_> {
         let has_path = match told.path {
             Some(Path::Sleeve | Path::Relay) => false,
             Some(Path::Direct) => !told.encrypted,
-            Some(Path::Vxlan) | None => true,
+            Some(Path::Vxlan) => query::datapath(world).is_none(),
+            None => true,
         };
         self.kernel.fast_path().active
             && [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&asked.protocol.0)

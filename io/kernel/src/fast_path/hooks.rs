@@ -5,7 +5,7 @@ use tartan_bpf::{FlowCache, Guards, Hook, LinkRole, Slot};
 use crate::tc::{self, Filter, Hooks};
 use crate::{KernelError, Refused, Rtnl};
 
-/// The cache runs after all other classifiers of a link, so that those still see every packet.
+/// The cache runs after all other classifiers of an uplink, so that those still see every packet.
 const LAST_PRIORITY: u16 = u16::MAX;
 /// The handles of the cache's classifiers. The second one records that Tartan created the link's qdisc, which has no other place
 /// for a mark.
@@ -32,8 +32,8 @@ impl LinkHooks<'_> {
     /// Attaches both programs, unless they are there. Replaces the programs of previous agents.
     pub(crate) fn attach(&mut self, cache: &FlowCache, role: LinkRole) -> Result<Attached, KernelError> {
         let mut filters = tc::filters(self.rtnl, self.link)?;
-        // A pod's program must run first, because it is also the guard. Packets into the pod skip the link's egress.
-        if role == LinkRole::Pod && filters.iter().any(|filter| filter.own_program.is_none()) {
+        // Cached packets skip the classifiers of pods' links and of VXLAN devices.
+        if role != LinkRole::Uplink && filters.iter().any(|filter| filter.own_program.is_none()) {
             return Ok(Attached::Occupied);
         }
         let is_missing = |filters: &[Filter], hook| {

@@ -72,7 +72,9 @@ pub(super) fn find_any(nft: &mut Nftables) -> Result<Option<ForeignLimit>, Kerne
 /// Returns the table and name of another program's base chain that every forwarded packet passes.
 fn entry_chain(nfproto: u8, body: &[u8]) -> Option<(String, String)> {
     let hook = be_u32(find(find(body, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?)?;
-    let is_forwarding = nfproto == NFPROTO_NETDEV || !matches!(hook, NF_INET_LOCAL_IN | NF_INET_LOCAL_OUT);
+    // A bridged pod's routed packets pass the bridge's hooks `input` and `output`.
+    let is_forwarding = matches!(nfproto, NFPROTO_NETDEV | NFPROTO_BRIDGE)
+        || !matches!(hook, NF_INET_LOCAL_IN | NF_INET_LOCAL_OUT);
     // NAT chains see only the first packet of a connection, which is never cached.
     let is_filter = text(body, NFTA_CHAIN_TYPE)? != "nat";
     let table = text(body, NFTA_CHAIN_TABLE)

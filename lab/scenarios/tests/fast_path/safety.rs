@@ -203,12 +203,23 @@ fn a_qdisc_on_a_pods_link_limits_cached_packets_and_shows_them_to_tcpdump() {
 }
 
 #[test]
+fn qdiscs_and_filters_on_the_vxlan_device_hold() {
+    let bed = Testbed::new(CANAL);
+    bed.n1.run("tc qdisc add dev tartan.1 root tbf rate 80mbit burst 100kb latency 50ms");
+    bed.assert_cached(&Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM), &bed.nodes());
+    let rate = rate(&bed.a, &bed.c);
+    assert!(rate < 90.0, "{rate} Mbit/s");
+    bed.n1.run("tc filter add dev tartan.1 ingress prio 5 bpf bytecode '1,6 0 0 0'");
+    assert!(bed.status(&bed.n1)["reason"].as_str().unwrap().contains("tc filter"));
+}
+
+#[test]
 fn a_pods_link_with_other_classifiers_is_not_cached() {
     let bed = Testbed::new(CANAL);
     let link = bed.link_of(&bed.n1, &bed.a);
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);
     bed.assert_cached(&pair, &[&bed.n1]);
-    // A classic BPF filter that returns TC_ACT_UNSPEC.
+    // A classic BPF filter that matches no packet.
     bed.n1.run(&format!("tc filter add dev {link} ingress prio 5 bpf bytecode '1,6 0 0 0'"));
     let before = bed.hits(&bed.n1);
     pair.exchange(50, 100);

@@ -19,7 +19,6 @@ pub(crate) const TO_TEST: &[&str] = &[
     "nftables",
     "iptables",
     "tcpdump",
-    "ethtool",
     "strace",
     "iputils-ping",
     "containernetworking-plugins",

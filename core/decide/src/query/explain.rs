@@ -212,7 +212,6 @@ fn explain_addresses(
         encrypted: is_encrypted,
         probe: None,
         allowed_backends: None,
-        fast_path: false,
     }
 }
 
@@ -506,7 +505,6 @@ fn isolated_networks((from, to): (IpAddr, IpAddr), reason: String) -> Explanatio
         encrypted: false,
         probe: None,
         allowed_backends: None,
-        fast_path: false,
     }
 }
 

@@ -244,6 +244,12 @@ impl Policy {
             let refused = match self.attempt(changes, mode, &skipped) {
                 Ok(()) => {
                     self.record_commit(changes, mode);
+                    if mode.recreate {
+                        // Connections may have been allowed while the new table's interval sets were still empty.
+                        self.connections
+                            .clear_marks(MarkFilter::All)
+                            .map_err(|error| read_failure(&error))?;
+                    }
                     return Ok(mode.recreate || !skipped.is_empty());
                 }
                 Err(refused) => refused,

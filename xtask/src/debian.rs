@@ -19,6 +19,7 @@ pub(crate) const TO_TEST: &[&str] = &[
     "nftables",
     "iptables",
     "tcpdump",
+    "ethtool",
     "strace",
     "iputils-ping",
     "containernetworking-plugins",

@@ -48,6 +48,8 @@ const GOSSIP: &str = "gossip";
 const MACHINES: &str = "gossip://";
 /// The last of the next steps, also after a join.
 const JOIN: &str = "tartan join";
+const FAST_PATH: &str = "the fast path is on. It relaxes conntrack's TCP checks on this host, and cached packets bypass other \
+                         programs' counters and rate limits. To disable it, set `fastPath: off` in the ClusterNetwork";
 
 /// What a setup did, and what is left to do.
 #[derive(Debug, Default, Serialize)]
@@ -61,6 +63,8 @@ struct Done {
     written: Vec<PathBuf>,
     /// What may hurt later, and what to do about it.
     warnings: Vec<String>,
+    /// Effects on this machine that the user should know.
+    notes: Vec<String>,
     /// The commands that may come next.
     next: Vec<String>,
 }
@@ -385,6 +389,7 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
     }
     let status: Status = agent.ask(&Request::Status)?;
     done.warnings.extend(status.reasons.into_iter().chain(status.warnings));
+    done.notes.extend(status.fast_path.is_some_and(|fast_path| fast_path.active).then(|| FAST_PATH.into()));
     if shared.lab.is_none() {
         let machine = Path::new("/");
         done.warnings.extend(managers::warnings(machine));
@@ -415,11 +420,12 @@ fn text(done: &Done) -> String {
     let written = done.written.iter().map(|path| format!("wrote {}\n", path.display()));
     let state = if done.are_networks_new { "was created" } else { "exists" };
     let networks = done.networks.iter().map(|name| format!("network {name} {state}\n"));
+    let notes = done.notes.iter().map(|note| format!("note: {note}\n"));
     let warnings = done.warnings.iter().map(|warning| format!("warning: {warning}\n"));
     let remark =
         |command: &str| if command == JOIN { "    # prints the command for the next machine" } else { "" };
     let next = done.next.iter().map(|command| format!("  {command}{}\n", remark(command)));
-    written.chain(networks).chain(warnings).chain(["next:\n".into()]).chain(next).collect()
+    written.chain(networks).chain(notes).chain(warnings).chain(["next:\n".into()]).chain(next).collect()
 }
 
 /// Tells podman and Docker of the network and of the node's name servers, if this machine has them. Docker's network is the agent's

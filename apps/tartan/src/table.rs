@@ -17,8 +17,9 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use tartan_api::verb::{
-    Action, AgentState, Applied, ClusterEndpointRow, EndpointRow, Guards, IpamRow, Left, NextHopRow, NodeRow,
-    PeerHealth, PeerRow, Plan, RouteRow, Setting, Status, UninstallPlan, Uninstalled, UplinkStatus,
+    Action, AgentState, Applied, ClusterEndpointRow, EndpointRow, FastPathStatus, Guards, IpamRow, Left,
+    NextHopRow, NodeRow, PeerHealth, PeerRow, Plan, RouteRow, Setting, Status, UninstallPlan, Uninstalled,
+    UplinkStatus,
 };
 use tartan_model::{Attachment, HealthState, HostPort};
 
@@ -400,12 +401,21 @@ pub(crate) fn status(status: &Status) -> String {
     };
     rows.push(row("pods", format!("{}, guarded by {guards}", status.endpoints)));
     rows.push(row("policies", status.policies));
+    rows.extend(status.fast_path.iter().map(|status| row("fast path", fast_path(status))));
     if !status.name_servers.is_empty() {
         rows.push(row("names", format!("*.tartan at {}", list(&status.name_servers))));
     }
     let time = status.last_error_at.as_deref().map(|time| format!("{}: ", when(time))).unwrap_or_default();
     rows.push(row("last error", time + status.last_error.as_deref().unwrap_or("none")));
     lines(&[], rows.into_iter())
+}
+
+fn fast_path(status: &FastPathStatus) -> String {
+    if let Some(reason) = &status.reason {
+        return format!("inactive: {reason}");
+    }
+    let share = status.hits.saturating_mul(100) / status.hits.saturating_add(status.misses).max(1);
+    format!("active, {share}% of packets cached, {} of {} entries used", status.entries, status.capacity)
 }
 
 fn uplink(uplink: &UplinkStatus) -> String {

@@ -263,6 +263,10 @@ impl<K: NodeKernel> Agent<K> {
             timer.lap("kernel");
             self.tunnel.settle(&mut self.state, &mut self.kernel, now);
             timer.lap("tunnel");
+            if self.kernel.settle_fast_path(self.state.world(), now) {
+                timer.skip();
+            }
+            timer.lap("kernel");
             self.cluster.reconcile();
             let has_withdrawn = self.routing.has_withdrawn(now);
             let is_leaving =

@@ -31,6 +31,13 @@ impl TickTimer {
         }
     }
 
+    /// Excludes the time since the last call, for work that is always slow and happens once.
+    pub(crate) fn skip(&mut self) {
+        let now = Instant::now();
+        self.start += now.duration_since(self.last);
+        self.last = now;
+    }
+
     /// Returns how long the tick took, and logs it if that was long.
     pub(crate) fn finish(self) -> Duration {
         let took = self.start.elapsed();

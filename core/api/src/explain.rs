@@ -122,6 +122,9 @@ pub struct Explanation {
     /// If the server is a Service, the number of its pods that the client may reach. The verdict is `deny` if any one is denied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_backends: Option<u64>,
+    /// True if the node that was asked forwards the established connection through its flow cache.
+    #[serde(default)]
+    pub fast_path: bool,
 }
 
 /// The result of `tartan explain --probe`.

@@ -52,6 +52,9 @@ pub struct Status {
     /// The same as tables name it: `bpf` or `nftables`.
     #[serde(default)]
     pub guarded_by: String,
+    /// The state of the flow cache. Older agents do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_path: Option<FastPathStatus>,
     /// How many policies are in force.
     pub policies: usize,
     /// How many pod interfaces of other nodes it knows.
@@ -69,6 +72,25 @@ pub struct Status {
     pub last_error_at: Option<String>,
     /// When the agent was started.
     pub since: String,
+}
+
+/// The state of a node's flow cache. The counters restart when the cache is activated, and with the agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FastPathStatus {
+    /// True if the cache forwards packets.
+    pub active: bool,
+    /// The reason why it is not active.
+    pub reason: Option<String>,
+    /// The number of packets that the cache forwarded.
+    pub hits: u64,
+    /// The number of pods' TCP and UDP packets that the kernel forwarded instead.
+    pub misses: u64,
+    /// The number of IP bytes that the cache forwarded.
+    pub bytes: u64,
+    /// The number of entries in use. Each direction of a connection has one.
+    pub entries: u64,
+    /// The maximum number of entries.
+    pub capacity: u64,
 }
 
 /// Something that is not as it should be, or that a person should know.

@@ -158,6 +158,12 @@ pub enum SysctlKey {
     /// `net.ipv4.conf.LINK.route_localnet` of a link of ours: 1 lets the node reach pods from 127.0.0.1, and takes their answers
     /// (net/ipv4/route.c, `__mkroute_output` and `ip_route_input_slow`).
     RouteLocalnet(IfName),
+    /// `net.netfilter.nf_conntrack_tcp_be_liberal`: 1 accepts TCP segments outside the window that conntrack has seen.
+    TcpBeLiberal,
+    /// `net.netfilter.nf_conntrack_tcp_ignore_invalid_rst`: 1 accepts TCP resets whatever their sequence number.
+    TcpIgnoreInvalidRst,
+    /// `net.netfilter.nf_conntrack_tcp_timeout_established`, in seconds. Tartan only reads it.
+    TcpTimeoutEstablished,
 }
 
 impl SysctlKey {
@@ -175,6 +181,9 @@ impl SysctlKey {
             }
             SysctlKey::DisableIpv6(link) => format!("net/ipv6/conf/{link}/disable_ipv6"),
             SysctlKey::RouteLocalnet(link) => format!("net/ipv4/conf/{link}/route_localnet"),
+            SysctlKey::TcpBeLiberal => "net/netfilter/nf_conntrack_tcp_be_liberal".into(),
+            SysctlKey::TcpIgnoreInvalidRst => "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".into(),
+            SysctlKey::TcpTimeoutEstablished => "net/netfilter/nf_conntrack_tcp_timeout_established".into(),
         }
     }
 
@@ -199,7 +208,10 @@ impl SysctlKey {
             | SysctlKey::UplinkForward(_)
             | SysctlKey::UplinkRpFilter(_)
             | SysctlKey::Ipv4Forward
-            | SysctlKey::Ipv6Forward => None,
+            | SysctlKey::Ipv6Forward
+            | SysctlKey::TcpBeLiberal
+            | SysctlKey::TcpIgnoreInvalidRst
+            | SysctlKey::TcpTimeoutEstablished => None,
         }
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod check;
 pub(crate) mod denials;
 pub(crate) mod explain;
+pub(crate) mod fast_path;
 pub(crate) mod forecast;
 pub(crate) mod forwarding;
 pub(crate) mod outages;
@@ -33,6 +34,7 @@ pub use crate::segment::{datapath, stations};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::{explain, is_node_address, node_at};
+pub use fast_path::{NoFastPath, fast_path, has_fast_path};
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
     unmatched_selectors,

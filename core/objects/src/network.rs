@@ -1,5 +1,6 @@
 //! ClusterNetwork: one object that says what the network is, the same on every node.
 
+mod fast_path;
 mod preset;
 mod settings;
 mod transport;
@@ -17,6 +18,7 @@ use thiserror::Error;
 pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
 use crate::calico::{Checked, ObjectSelector};
 use crate::meta::CommonMeta;
+pub use fast_path::FastPath;
 pub use preset::Preset;
 pub use settings::Settings;
 pub use transport::Transport;
@@ -134,6 +136,10 @@ pub struct Spec {
     /// (docs/guides/service-mesh.md). Needs `policy: true`. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
+    /// `auto` or `off`: whether nodes forward established flows through a cache in BPF (docs/guides/fast-path.md). Default: a
+    /// new network records `auto`; one that has no value recorded is `off`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fast_path: Option<FastPath>,
 }
 
 /// What a pod may send to its own node.
@@ -297,6 +303,8 @@ pub struct Network {
     pub encryption: Encryption,
     /// Whether its policies may depend on calls, about which proxies of pods ask; only if they are enforced.
     pub service_mesh: bool,
+    /// Whether its established flows may be cached.
+    pub fast_path: FastPath,
 }
 
 /// What holds for one address range of a network, and not for all.
@@ -388,6 +396,7 @@ impl ClusterNetwork {
             egress_to_node: spec.egress_to_node,
             encryption: spec.encryption.unwrap_or(preset.encryption()),
             service_mesh: spec.service_mesh.unwrap_or(false),
+            fast_path: spec.fast_path.unwrap_or_default(),
         };
         network.check()?;
         Ok(network)
@@ -404,9 +413,11 @@ impl ClusterNetwork {
         self.size_blocks(stored.as_ref());
     }
 
-    /// Records `required` for a new `weave` network that leaves encryption open, and keeps it when the same file is applied
-    /// again. Call it only where the network is written: a stored network without a value means `preferred`.
-    pub fn record_encryption(&mut self, stored: Option<&ClusterNetwork>) {
+    /// Records the defaults of a new network: `fastPath: auto`, and `encryption: required` for `weave`. Keeps them when the same
+    /// file is applied again. Call it only where the network is written: a stored network without these values has older defaults.
+    pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
+        let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
+        self.spec.fast_path = self.spec.fast_path.or(recorded);
         let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
         let keeps = |stored: &ClusterNetwork| {
             is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)

@@ -29,14 +29,31 @@ typedef unsigned long long __u64;
 #define __uint(name, value) int(*name)[value]
 #define __type(name, of) typeof(of) *name
 
-enum { BPF_MAP_TYPE_HASH = 1, BPF_MAP_TYPE_ARRAY = 2, BPF_F_NO_PREALLOC = 1, BPF_NOEXIST = 1 };
+enum { BPF_MAP_TYPE_HASH = 1, BPF_MAP_TYPE_ARRAY = 2, BPF_MAP_TYPE_PERCPU_ARRAY = 6, BPF_F_NO_PREALLOC = 1, BPF_NOEXIST = 1 };
+
+struct bpf_spin_lock {
+	__u32 val;
+};
 
 // Helpers (linux/bpf.h, `___BPF_FUNC_MAPPER`).
 static void *(*bpf_map_lookup_elem)(void *map, const void *key) = (void *)1;
 static long (*bpf_map_update_elem)(void *map, const void *key, const void *value, __u64 flags) = (void *)2;
+static __u64 (*bpf_ktime_get_ns)(void) = (void *)5;
+static long (*bpf_l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to, __u64 flags) = (void *)11;
+static long (*bpf_redirect)(__u32 link, __u64 flags) = (void *)23;
+static long (*bpf_csum_diff)(const void *from, __u32 from_size, const void *to, __u32 to_size, __u32 seed) = (void *)28;
+static long (*bpf_skb_change_type)(void *skb, __u32 type) = (void *)32;
 static long (*bpf_skb_pull_data)(void *skb, __u32 length) = (void *)39;
+static long (*bpf_csum_update)(void *skb, __u32 sum) = (void *)40;
+static long (*bpf_skb_adjust_room)(void *skb, int difference, __u32 mode, __u64 flags) = (void *)50;
+static long (*bpf_spin_lock)(struct bpf_spin_lock *lock) = (void *)93;
+static long (*bpf_spin_unlock)(struct bpf_spin_lock *lock) = (void *)94;
+static long (*bpf_probe_read_kernel)(void *to, __u32 size, const void *from) = (void *)113;
 static long (*bpf_probe_read_kernel_str)(void *to, __u32 size, const void *from) = (void *)115;
 static __u64 (*bpf_ktime_get_boot_ns)(void) = (void *)125;
+static long (*bpf_csum_level)(void *skb, __u64 level) = (void *)135;
+static long (*bpf_redirect_peer)(__u32 link, __u64 flags) = (void *)155;
+static __u64 (*bpf_ktime_get_coarse_ns)(void) = (void *)160;
 struct bpf_dynptr;
 static long (*bpf_dynptr_read)(void *to, __u32 length, const struct bpf_dynptr *from, __u32 at,
 			       __u64 flags) = (void *)201;
@@ -65,13 +82,37 @@ struct __sk_buff {
 	__u32 tc_classid;
 	__u32 data;
 	__u32 data_end;
+	__u32 unused[20];
+	__u32 gso_segs;
+	__u32 socket[2];
+	__u32 gso_size;
 };
 
-enum { TC_ACT_UNSPEC = -1, TC_ACT_SHOT = 2, NF_DROP = 0, NF_ACCEPT = 1 };
+_Static_assert(offset(struct __sk_buff, gso_segs) == 164 && offset(struct __sk_buff, gso_size) == 176, "as in linux/bpf.h");
+
+// Flags of bpf_l4_csum_replace, bpf_csum_level and bpf_skb_adjust_room (linux/bpf.h).
+enum { BPF_F_PSEUDO_HDR = 1 << 4, BPF_F_MARK_MANGLED_0 = 1 << 5, BPF_CSUM_LEVEL_DEC = 2, BPF_ADJ_ROOM_MAC = 1 };
+enum {
+	BPF_F_ADJ_ROOM_FIXED_GSO = 1 << 0,
+	BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 = 1 << 1,
+	BPF_F_ADJ_ROOM_ENCAP_L4_UDP = 1 << 4,
+	BPF_F_ADJ_ROOM_NO_CSUM_RESET = 1 << 5,
+	BPF_F_ADJ_ROOM_ENCAP_L2_ETH = 1 << 6,
+	BPF_F_ADJ_ROOM_DECAP_L3_IPV6 = 1 << 8,
+	BPF_F_ADJ_ROOM_DECAP_L4_UDP = 1 << 10,
+};
+#define BPF_F_ADJ_ROOM_ENCAP_L2(length) ((__u64)(length) << 56)
+
+enum { TC_ACT_UNSPEC = -1, TC_ACT_SHOT = 2, NF_DROP = 0, NF_ACCEPT = 1, PACKET_HOST = 0 };
+
+struct Qdisc {
+	__u32 handle;
+} from_btf;
 
 struct net_device {
 	char name[16];
 	void *rx_handler;
+	struct Qdisc *qdisc;
 } from_btf;
 
 struct sk_buff {
@@ -79,7 +120,24 @@ struct sk_buff {
 	unsigned int len;
 	__u16 network_header;
 	unsigned char *head;
+	unsigned char *data;
+	unsigned long _nfct;
+	__u8 active_extensions;
 } from_btf;
+
+enum skb_ext_id { SKB_EXT_SEC_PATH };
+
+// Reads a field of a kernel struct through any pointer. This also works before Linux 6.2, which lacks bpf_rdonly_cast.
+#define kernel_field(pointer, field)                                                               \
+	({                                                                                         \
+		typeof(((void)0, (pointer)->field)) value;                                         \
+		bpf_probe_read_kernel(&value, sizeof(value), &(pointer)->field);                   \
+		value;                                                                             \
+	})
+
+// Whether the running kernel's enum has a constant, and its value (libbpf, bpf_core_read.h: bpf_core_enum_value).
+#define has_kernel_constant(type, name) __builtin_preserve_enum_value(*(typeof(type) *)name, 0)
+#define kernel_constant(type, name) __builtin_preserve_enum_value(*(typeof(type) *)name, 1)
 
 struct nf_hook_state {
 	struct net_device *in;
@@ -124,6 +182,7 @@ struct ipv6hdr {
 };
 
 enum { ETH_P_IP = 0x0800, ETH_P_ARP = 0x0806, ETH_P_IPV6 = 0x86dd };
+enum { TCP = 6, UDP = 17, ICMP = 1, ICMPV6 = 58 };
 
 // Kernel functions (Documentation/bpf/kfuncs.rst).
 extern int bpf_dynptr_from_skb(struct __sk_buff *skb, __u64 flags, struct bpf_dynptr *packet)

@@ -1,4 +1,4 @@
-//! Keys and values of the maps, with the layout of the structs in guard.bpf.c.
+//! Keys and values of the maps, with the layout of the structs in guard.h and guard.bpf.c.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

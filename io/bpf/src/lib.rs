@@ -1,9 +1,11 @@
-//! BPF programs that guard routed pods and the node: loads, fills and attaches them, and finds those of previous agents.
+//! Tartan's BPF programs: the [`Guards`] of routed pods and the node, and the [`FlowCache`].
 //!
-//! They make the checks of the nftables rules in table inet (`core/dataplane/src/guards.rs`) at less cost per packet. A classifier
+//! The guards make the checks of the nftables rules in table inet (`core/dataplane/src/guards.rs`) at less cost per packet. A classifier
 //! on each pod's link checks what the pod sends; programs at netfilter's hook `input` check packets to the node. The
 //! classifiers live as long as their link. Pins in a BPF file system keep the programs at the hook while no agent runs.
 
+mod cache;
+mod classifier;
 mod keys;
 mod maps;
 mod pins;
@@ -12,13 +14,15 @@ mod pod_link;
 mod sys;
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use libbpf_rs::{Link, NetfilterOpts, Object, ObjectBuilder, Program, ProgramMut};
+use libbpf_rs::{Link, NetfilterOpts, Object, ObjectBuilder, ProgramMut};
 use tartan_dataplane::ElementValue;
 use thiserror::Error;
 
+pub use crate::cache::{CacheOptions, CacheUsage, FlowCache, LinkRole};
+pub use crate::classifier::{Classifier, Hook, Slot};
 pub use crate::maps::Denied;
 use crate::maps::{DENIED, Maps};
 pub use crate::pins::{FOLDER, Pins};
@@ -33,7 +37,7 @@ const AT_INPUT: [(&str, i32); 2] =
 /// before it removes those of the previous one.
 const PRIORITIES: i32 = 8;
 
-/// Why BPF programs cannot guard.
+/// Why BPF programs cannot be used.
 #[derive(Debug, Error)]
 pub enum BpfError {
     /// The folder of pins cannot be created or mounted.
@@ -86,8 +90,9 @@ fn to<T>(action: &'static str, result: libbpf_rs::Result<T>) -> Result<T, BpfErr
 pub struct Guards {
     pins: Pins,
     /// The program for pods' links.
-    pod_program: OwnedFd,
-    pod_program_id: u32,
+    pod_program: Classifier,
+    /// The ID of the flow cache's program for pods' links, which contains the same guard.
+    cached_pod_program: Option<u32>,
     /// The programs at netfilter's hook. They end with this process unless they are pinned.
     at_input: Vec<(&'static str, Link)>,
     maps: Maps,
@@ -103,14 +108,10 @@ impl Guards {
         log_libbpf();
         pins.prepare()?;
         let object = open_with_counters(&pins.folder().join(DENIED))?;
-        let program = object.progs().find(|program| program.name() == pod_link::PROGRAM);
-        let program = program.ok_or(BpfError::Missing(pod_link::PROGRAM))?;
-        let pod_program = program.as_fd().try_clone_to_owned().map_err(libbpf_rs::Error::from);
-        let pod_program = to("keep the descriptor of a BPF program", pod_program)?;
         Ok(Guards {
             pins,
-            pod_program_id: to("read the id of a BPF program", Program::id_from_fd(pod_program.as_fd()))?,
-            pod_program,
+            pod_program: Classifier::of(&object, pod_link::PROGRAM)?,
+            cached_pod_program: None,
             maps: Maps::of(&object)?,
             at_input: attach_at_input(&object)?,
         })
@@ -133,22 +134,40 @@ impl Guards {
         self.maps.remove(element, link)
     }
 
-    /// Guards a pod's link, which must have an ingress qdisc: libbpf would create one of kind `clsact`. Programs of previous
+    /// Guards a pod's link, which must have the qdisc `clsact` or `ingress`. Programs of previous
     /// agents are detached once this one is attached.
     ///
     /// # Errors
     /// When the kernel refuses, also because the link is gone.
     pub fn guard(&self, link: u32) -> Result<(), BpfError> {
-        let attached = pod_link::classifier(self.pod_program.as_fd(), link).attach();
-        to("attach a BPF program to a pod's interface", attached)?;
+        self.pod_program.attach(Slot::of_guard(link))?;
         pod_link::detach_from_tcx(link);
         Ok(())
     }
 
-    /// Whether [`Guards::guard`] attached the program to this link and it is still there.
+    /// Guards a pod's link without a qdisc, so that its qdisc can be replaced. [`Guards::guard`] removes this guard, also in
+    /// the next agent.
+    ///
+    /// # Errors
+    /// Fails before Linux 6.6, which has no tcx.
+    pub fn guard_temporarily(&self, link: u32) -> Result<(), BpfError> {
+        let attached = sys::attach_to_tcx(self.pod_program.as_fd(), link);
+        to("attach a BPF program to tcx", attached.map_err(libbpf_rs::Error::from))
+    }
+
+    /// Replaces the flow cache's program on a pod's link with the guard alone.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn remove_cache(&self, link: u32) -> Result<(), BpfError> {
+        let is_alone = self.pod_program.occupant_of(Slot::of_guard(link)) == Some(self.pod_program.id());
+        if is_alone { Ok(()) } else { self.guard(link) }
+    }
+
+    /// Returns true if a link has this agent's guard, alone or as part of the flow cache.
     pub fn is_guarded(&self, link: u32) -> bool {
-        let found = pod_link::classifier(self.pod_program.as_fd(), link).query();
-        found.is_ok_and(|found| found == self.pod_program_id)
+        let found = self.pod_program.occupant_of(Slot::of_guard(link));
+        found.is_some_and(|found| found == self.pod_program.id() || Some(found) == self.cached_pod_program)
     }
 
     /// Pins the programs at the node's hook, so that they outlive this process, and removes those of previous agents.

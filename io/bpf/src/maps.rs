@@ -1,5 +1,6 @@
 //! The maps of loaded programs: elements of the nftables sets go in, counters come out.
 
+use std::ffi::OsStr;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -39,12 +40,15 @@ pub(crate) struct Maps {
     denied: MapHandle,
 }
 
+/// Returns a handle that keeps a map of a loaded object open.
+pub(crate) fn handle_of(object: &Object, name: &'static str) -> Result<MapHandle, BpfError> {
+    let found = object.maps().find(|map| map.name() == name).ok_or(BpfError::Missing(name))?;
+    to("open a BPF map", MapHandle::try_from(&found))
+}
+
 impl Maps {
     pub(crate) fn of(object: &Object) -> Result<Maps, BpfError> {
-        let map = |name: &'static str| {
-            let found = object.maps().find(|map| map.name().to_str().is_some_and(|found| found == name));
-            to("open a BPF map", MapHandle::try_from(&found.ok_or(BpfError::Missing(name))?))
-        };
+        let map = |name| handle_of(object, name);
         Ok(Maps {
             sets: Set::ALL.into_iter().map(|set| map(set.name())).collect::<Result<_, _>>()?,
             source_cache: map("source_cache")?,
@@ -52,6 +56,12 @@ impl Maps {
             ports: map(PORTS)?,
             denied: map(DENIED)?,
         })
+    }
+
+    /// Returns the map that has this name in the source.
+    pub(crate) fn named(&self, name: &OsStr) -> Option<&MapHandle> {
+        let others = [&self.source_cache, &self.node_cache, &self.ports, &self.denied];
+        self.sets.iter().chain(others).find(|map| map.name() == name)
     }
 
     /// Adds an element that names a link by this index.

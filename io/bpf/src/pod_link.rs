@@ -4,42 +4,26 @@
 //! `sch_handle_ingress`). Later agents do not fill the maps of that program, so it is detached once the link has another
 //! guard. This waits for an RCU grace period under the lock of all links (kernel/bpf/tcx.c, `tcx_prog_detach`).
 
-use std::fs::File;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 
-use libbpf_rs::{Program, TC_INGRESS, TcHook, TcHookBuilder};
+use libbpf_rs::Program;
 
-use crate::{log_libbpf, sys};
+use crate::{Slot, sys};
 
 /// The name of the program, also in earlier releases.
 pub(crate) const PROGRAM: &str = "tartan_pod";
-/// Handle and priority of the classifier: before those of other owners.
-const FIRST: u32 = 1;
 
-/// Detaches the programs of any agent from a pod's link, which nftables must guard by then.
+/// Detaches the programs of any agent from the ingress of a pod's link, which nftables must guard by then.
 pub fn unguard(link: u32) {
     detach_from_tcx(link);
-    log_libbpf();
-    // Queries and removals need a descriptor, but not that of a program.
-    let Ok(no_program) = File::open("/dev/null") else { return };
-    let mut classifier = classifier(no_program.as_fd(), link);
-    if classifier.query().is_ok()
-        && let Err(error) = classifier.detach()
-    {
+    if let Err(error) = Slot::of_guard(link).clear() {
         tracing::warn!(
-            "cannot detach the BPF program from interface {link}, which now uses nftables anti-spoofing: {error}"
+            "cannot remove the BPF guard of interface {link}, which now uses nftables anti-spoofing: {error}"
         );
     }
 }
 
-/// Describes the first classifier of a link. Attaching it replaces the one that is there.
-pub(crate) fn classifier(program: BorrowedFd<'_>, link: u32) -> TcHook {
-    let mut builder = TcHookBuilder::new(program);
-    builder.ifindex(link.cast_signed()).replace(true).handle(FIRST).priority(FIRST);
-    builder.hook(TC_INGRESS)
-}
-
-/// Detaches the programs that agents of release 0.1.0 left at tcx of a link. Another guard must be there before.
+/// Detaches the guards at tcx of a link: those of release 0.1.0, and temporary ones. Another guard must be there before.
 pub(crate) fn detach_from_tcx(link: u32) {
     // Without tcx (before Linux 6.6) and without the link there is nothing to detach.
     let attached = sys::programs_at_tcx(link).unwrap_or_default();

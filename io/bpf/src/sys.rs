@@ -6,7 +6,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
 use libbpf_rs::libbpf_sys::{
-    BPF_TCX_INGRESS, bpf_prog_detach_opts, bpf_prog_get_info_by_fd, bpf_prog_info, bpf_prog_query_opts,
+    BPF_TCX_INGRESS, bpf_prog_attach_opts, bpf_prog_detach_opts, bpf_prog_get_info_by_fd, bpf_prog_info,
+    bpf_prog_query_opts,
 };
 
 /// The most programs that a link can have at tcx (`BPF_MPROG_MAX`).
@@ -33,6 +34,13 @@ pub(crate) fn programs_at_tcx(link: u32) -> io::Result<Vec<u32>> {
     // SAFETY: both fields of the union are the same number.
     let count = unsafe { options.__bindgen_anon_1.count };
     Ok(ids.into_iter().take(count as usize).collect())
+}
+
+/// Attaches a program to tcx of a link's ingress.
+pub(crate) fn attach_to_tcx(program: BorrowedFd<'_>, link: u32) -> io::Result<()> {
+    let (program, link) = (program.as_raw_fd(), link.cast_signed());
+    // SAFETY: the descriptor is open, and a null pointer means no options.
+    to_result(unsafe { bpf_prog_attach_opts(program, link, BPF_TCX_INGRESS, ptr::null()) })
 }
 
 /// Detaches a program from tcx of a link's ingress.

@@ -70,6 +70,7 @@ impl Kernel {
                 Some(Group::LinkRemovals) => self.remove_links(run),
                 _ => self.send_rest(run),
             });
+            self.fast_path.invalidate();
         }
         answers
     }

@@ -24,7 +24,7 @@ use crate::{KernelError, qdisc};
 const RECEIVE_BUFFER_SIZE: usize = 8 << 20;
 
 /// The rtnetlink multicast groups to subscribe to.
-const GROUPS: [u32; 9] = [
+const GROUPS: [u32; 12] = [
     libc::RTNLGRP_LINK,
     libc::RTNLGRP_NEIGH,
     libc::RTNLGRP_TC,
@@ -34,6 +34,10 @@ const GROUPS: [u32; 9] = [
     libc::RTNLGRP_IPV6_ROUTE,
     libc::RTNLGRP_IPV4_NETCONF,
     libc::RTNLGRP_IPV6_NETCONF,
+    // These only invalidate the flow cache.
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_NEXTHOP,
 ];
 /// Message type for a change of a per-link or global network sysctl (linux/rtnetlink.h).
 const RTM_NEWNETCONF: u16 = 80;
@@ -218,6 +222,7 @@ impl EventDecoder<'_> {
                         let settings =
                             [SysctlKey::AcceptRa, SysctlKey::UplinkForward, SysctlKey::UplinkRpFilter];
                         let settings = settings.map(|setting| setting(now.name.clone()));
+                        self.classifiers.insert(seen.index);
                         self.replaced_sysctls
                             .extend(settings.into_iter().filter(|key| self.subscribed_sysctls.contains(key)));
                     }

@@ -7,15 +7,17 @@ use std::path::{Path, PathBuf};
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteProtocol, RouteType};
-use tartan_bpf::Pins;
+use tartan_bpf::{BpfError, CacheUsage, Pins};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
-    Connection, DockerHost, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route, Row, SysctlKey,
+    Connection, DockerHost, FastPathSetup, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route,
+    Row, SysctlKey,
 };
 use tartan_model::{Family, IfName, Mac};
 
 use crate::announce::Announcer;
 use crate::events::{EventDecoder, KernelEvents, Listener};
+use crate::fast_path::{FastPath, FastPathError, Node};
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};
 use crate::message::link_by_index;
 use crate::programs::Programs;
@@ -25,7 +27,8 @@ use crate::routes::uses_owned_link;
 use crate::sysctl::{Settings, Watch};
 use crate::xfrm::Xfrm;
 use crate::{
-    Denied, Dump, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft, qdisc, tables,
+    Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft,
+    qdisc, tables,
 };
 
 /// Reads, changes and monitors the kernel's network state in one network namespace.
@@ -43,6 +46,7 @@ pub struct Kernel {
     pub(crate) programs: Option<Programs>,
     /// BPF programs left by previous agents. They are removed once the equivalent nftables rules are in place.
     pub(crate) former_programs: Option<Pins>,
+    pub(crate) fast_path: FastPath,
     /// The network namespace, if it differs from the process's own.
     pub(crate) netns: Option<OwnedFd>,
     /// The address from a `can-reach` uplink setting. A change of a route to this address may change the uplink.
@@ -70,21 +74,33 @@ pub(crate) struct Filter {
     listener: nft::Listener,
     /// Cache of other programs' chains that filter forwarded packets. `None` if they must be read again.
     foreign: Option<Vec<ForeignChain>>,
+    /// True if other programs' tables may have changed since [`Kernel::foreign_limit`] read them.
+    has_unread_limits: bool,
 }
 
 impl Filter {
     fn open() -> Result<Filter, KernelError> {
         // Subscribe to notifications first, so that no change is missed.
         let listener = nft::Listener::open()?;
-        Ok(Filter { ruleset: nft::Ruleset::open()?, policy: nft::Policy::open()?, listener, foreign: None })
+        Ok(Filter {
+            ruleset: nft::Ruleset::open()?,
+            policy: nft::Policy::open()?,
+            listener,
+            foreign: None,
+            has_unread_limits: true,
+        })
     }
 
     /// Returns the nftables changes reported since the last call.
-    fn drain_notifications(&mut self) -> nft::Changes {
+    fn drain_notifications(&mut self, fast_path: &mut FastPath) -> nft::Changes {
         let ports = nft::OwnPortIds { ruleset: self.ruleset.port_id(), policy: self.policy.port_id() };
         let changes = self.listener.drain(ports);
         if changes.foreign {
             self.foreign = None;
+        }
+        self.has_unread_limits |= changes.foreign_contents;
+        if changes.any {
+            fast_path.invalidate();
         }
         changes
     }
@@ -105,6 +121,7 @@ impl Kernel {
             xfrm,
             programs: None,
             former_programs: None,
+            fast_path: FastPath::default(),
             requests: Rtnl::open()?,
             listener: Listener::open()?,
             links: Links::new(marks),
@@ -243,6 +260,8 @@ impl Kernel {
     /// Fails if the kernel's state cannot be read.
     pub fn read(&mut self, sysctls: &[SysctlKey]) -> Result<KernelState, KernelError> {
         self.listener.drain(|_| ());
+        self.fast_path.invalidate();
+        self.fast_path.note_all_links();
         self.pending = KernelEvents::default();
         sysctls.iter().for_each(|key| self.subscribe_to_sysctl(key));
         let seen = self.read_links()?;
@@ -330,7 +349,7 @@ impl Kernel {
     pub fn read_ruleset(&mut self) -> Result<Vec<Row>, KernelError> {
         let Some(filter) = &mut self.filter else { return Ok(Vec::new()) };
         // Draining also consumes notifications for the policy table, which is not read here, so keep its stale flag.
-        self.pending.policy_stale |= filter.drain_notifications().policy_stale;
+        self.pending.policy_stale |= filter.drain_notifications(&mut self.fast_path).policy_stale;
         filter.ruleset.read()
     }
 
@@ -340,7 +359,7 @@ impl Kernel {
     /// Fails if the table cannot be read.
     pub fn read_policy(&mut self) -> Result<Vec<Row>, KernelError> {
         let Some(filter) = &mut self.filter else { return Ok(Vec::new()) };
-        let changes = filter.drain_notifications();
+        let changes = filter.drain_notifications(&mut self.fast_path);
         self.pending.rows.extend(changes.rows);
         self.pending.ruleset_stale |= changes.stale;
         self.pending.policy_stale = false;
@@ -408,6 +427,52 @@ impl Kernel {
         Ok(filter.foreign.as_deref().unwrap_or_default())
     }
 
+    /// Attaches the flow cache to the links of `setup` that exist, and removes it from all others. The first call also removes
+    /// the programs of previous agents. Call [`Kernel::read`] before.
+    ///
+    /// # Errors
+    /// Fails if the node cannot use the cache. All packets then take the kernel's path.
+    pub fn set_fast_path(&mut self, setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+        let mut node = Node {
+            rtnl: &mut self.requests,
+            links: &self.links,
+            settings: &self.settings,
+            netns: self.netns.as_ref().map(AsFd::as_fd),
+            guards: self.programs.as_mut().map(|programs| &mut programs.guards),
+            has_former_guards: self.former_programs.is_some(),
+        };
+        self.fast_path.apply(&mut node, setup)
+    }
+
+    /// Returns true if links or classifiers have changed since [`Kernel::set_fast_path`].
+    pub fn is_fast_path_stale(&self) -> bool {
+        self.fast_path.has_changed_links()
+    }
+
+    /// Returns the counters of the flow cache. They are zero while it is inactive.
+    ///
+    /// # Errors
+    /// Fails if the counters cannot be read.
+    pub fn fast_path_usage(&self) -> Result<CacheUsage, BpfError> {
+        self.fast_path.usage()
+    }
+
+    /// Returns true if the result of [`Kernel::foreign_limit`] may have changed.
+    pub fn has_unread_limits(&self) -> bool {
+        self.filter.as_ref().is_none_or(|filter| filter.has_unread_limits)
+    }
+
+    /// Returns a rule of another program that the flow cache must not bypass.
+    ///
+    /// # Errors
+    /// Fails if nftables cannot be read.
+    pub fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
+        let filter = self.filter.as_mut().ok_or(BpfError::NoNftables)?;
+        let limit = filter.ruleset.foreign_limit()?;
+        filter.has_unread_limits = false;
+        Ok(limit)
+    }
+
     /// Reports future changes of a sysctl as events. The kernel sends netconf notifications for forwarding and
     /// `rp_filter`, but not for `accept_ra`, whose file is watched with inotify instead.
     fn subscribe_to_sysctl(&mut self, key: &SysctlKey) {
@@ -443,18 +508,25 @@ impl Kernel {
             replaced_sysctls: Vec::new(),
             classifiers: BTreeSet::new(),
         };
-        let is_complete = self.listener.drain(|message| decoder.decode(message));
+        let mut has_changed = false;
+        let is_complete = self.listener.drain(|message| {
+            has_changed = true;
+            decoder.decode(message);
+        });
         let EventDecoder { replaced_sysctls, classifiers, .. } = decoder;
+        if has_changed || !is_complete {
+            self.fast_path.invalidate();
+        }
         self.restore_guards(&classifiers);
         self.pending.lost |= !is_complete;
         if let Some(filter) = &mut self.filter {
-            let changes = filter.drain_notifications();
+            let changes = filter.drain_notifications(&mut self.fast_path);
             self.pending.rows.extend(changes.rows);
             self.pending.ruleset_stale |= changes.stale;
             self.pending.policy_stale |= changes.policy_stale;
         }
-        if let Some(xfrm) = &mut self.xfrm {
-            xfrm.receive_events(&mut self.pending);
+        if self.xfrm.as_mut().is_some_and(|xfrm| xfrm.receive_events(&mut self.pending)) {
+            self.fast_path.invalidate();
         }
         replaced_sysctls.iter().for_each(|key| self.watch.forget(key));
         for key in self.watch.drain().into_iter().chain(replaced_sysctls) {
@@ -495,11 +567,7 @@ impl Kernel {
     }
 
     fn read_qdiscs(&mut self) -> Result<Vec<Row>, KernelError> {
-        let dump = match self.requests.dump(&qdisc::all()) {
-            // A kernel without CONFIG_NET_SCHED has no qdiscs.
-            Err(KernelError::Refused { source, .. }) if source.errno == libc::EOPNOTSUPP => Dump::default(),
-            other => other?,
-        };
+        let dump = qdisc::dump(&mut self.requests)?;
         let notices = dump.messages().filter_map(|message| qdisc::notice(&message, &self.links));
         let row = |notice| if let Notice::Is(row) = notice { Some(row) } else { None };
         Ok(notices.filter_map(row).collect())

@@ -17,12 +17,13 @@ use tartan_dataplane::{LinkKind, Row, Scope, XfrmRow};
 use tartan_model::{Family, IfName};
 
 use crate::apply::unused_link_group;
+use crate::fast_path::LinkHooks;
 use crate::marks::{LOOPBACK, Marks, PROTOCOL};
 use crate::message::{self, OWNER_PROTOCOL, family as wire_family};
 use crate::nft::docker;
 use crate::read::{LinkInfo, interface_address};
 use crate::xfrm::Xfrm;
-use crate::{Batch, KernelError, Nftables, Refused, Request, Rtnl, tables, write};
+use crate::{Batch, KernelError, Nftables, Refused, Request, Rtnl, tables, tc, write};
 
 /// The range reserved for the priorities of Tartan's routing rules and for the IDs of its extra routing tables.
 const RULE_PRIORITIES: std::ops::RangeInclusive<u32> = 8400..=8499;
@@ -45,6 +46,7 @@ enum Removal {
     Table(TableFamily, String),
     DockerRule(Family),
     Programs,
+    FlowCache(u32),
 }
 
 impl fmt::Display for Leftover {
@@ -85,7 +87,7 @@ impl Leftovers {
     /// Fails if the kernel's state cannot be read.
     pub fn find(&mut self) -> Result<Vec<Leftover>, KernelError> {
         let (all, ours) = self.links()?;
-        let mut found = Vec::new();
+        let mut found = self.flow_cache(&all, &ours)?;
         for family in Family::ALL {
             found.extend(self.rules(family)?);
             found.extend(self.routes(family, &all)?);
@@ -162,6 +164,12 @@ impl Leftovers {
             Removal::DockerRule(family) => {
                 self.nft.as_mut().map_or(Ok(()), |nft| docker::remove(nft, *family))
             }
+            Removal::FlowCache(link) => {
+                match (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).detach() {
+                    Err(KernelError::Refused { source, .. }) => Err(source),
+                    other => other.map_err(|error| Refused { errno: libc::EIO, text: error.to_string() }),
+                }
+            }
             Removal::Programs => self.pins.remove().map_err(|error| Refused::from_io(&error)),
             Removal::Table(family, name) => {
                 let Some(nft) = &mut self.nft else { return Ok(()) };
@@ -205,6 +213,19 @@ impl Leftovers {
             all.push((seen.index, seen.name));
         }
         Ok((all, ours))
+    }
+
+    /// Finds the flow cache's programs on links that Tartan does not own.
+    fn flow_cache(&mut self, all: &LinkNames, ours: &LinkNames) -> Result<Vec<Leftover>, KernelError> {
+        let hooked = tc::links_with_clsact(&mut self.rtnl)?;
+        let mut found = Vec::new();
+        for (link, name) in all.iter().filter(|link| hooked.contains(&link.0) && !ours.contains(link)) {
+            if (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).has_cache()? {
+                let description = format!("BPF programs of the fast path on {name}");
+                found.push(Leftover { description, removal: Removal::FlowCache(*link) });
+            }
+        }
+        Ok(found)
     }
 
     fn rules(&mut self, family: Family) -> Result<Vec<Leftover>, KernelError> {

@@ -15,6 +15,7 @@ mod conntrack;
 mod denials;
 mod echo;
 mod events;
+mod fast_path;
 mod host_ports;
 mod kernel;
 mod leftovers;
@@ -36,6 +37,7 @@ mod sockets;
 mod sys;
 pub mod sysctl;
 mod tables;
+mod tc;
 mod tcp;
 mod uplink;
 mod usage;
@@ -51,15 +53,16 @@ pub use conntrack::{ClientLookup, forget_redirected};
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage};
 pub use events::KernelEvents;
+pub use fast_path::FastPathError;
 pub use kernel::Kernel;
 pub use leftovers::{Leftover, Leftovers};
 pub use lookup::RouteMatch;
 pub use marks::{Marks, PROTOCOL, supports_address_protocol};
 pub use netns::NetnsError;
-pub use nft::{Batch, Nftables, dropping_input_chains};
+pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;
 pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
-pub use tartan_bpf::{BpfError, Denied, FOLDER as PROGRAMS, Pins};
+pub use tartan_bpf::{BpfError, CacheUsage, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;
 pub use usage::FdbUsage;
 
@@ -108,7 +111,7 @@ pub enum KernelError {
     /// A network namespace could not be opened or entered.
     #[error(transparent)]
     Netns(#[from] NetnsError),
-    /// An operation on the anti-spoofing BPF programs failed.
+    /// An operation on BPF programs failed.
     #[error(transparent)]
     Programs(#[from] BpfError),
 }

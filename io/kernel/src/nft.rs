@@ -8,6 +8,7 @@ pub(crate) mod docker;
 mod elements;
 mod encode;
 mod foreign;
+mod limits;
 mod listen;
 mod policy;
 mod ruleset;
@@ -16,6 +17,7 @@ mod temporary;
 pub(crate) mod uapi;
 
 pub use foreign::dropping_input_chains;
+pub use limits::ForeignLimit;
 pub(crate) use listen::{Changes, Listener, OwnPortIds};
 pub(crate) use policy::{LOG_GROUP, Policy, log_prefix};
 pub(crate) use ruleset::Ruleset;

@@ -16,12 +16,12 @@ use crate::apply::StepResult;
 use crate::kernel::Kernel;
 use crate::marks::is_pod_link_name;
 use crate::read::LinkInfo;
-use crate::{KernelError, Rtnl, write};
+use crate::{KernelError, Rtnl, tc, write};
 
 /// The loaded BPF programs, the set elements copied into their maps, and the links that they are attached to.
 #[derive(Debug)]
 pub(crate) struct Programs {
-    guards: Guards,
+    pub(crate) guards: Guards,
     pins: Pins,
     /// Set elements by the link that they refer to, which may not exist yet. The key `None` holds node-wide elements.
     elements: BTreeMap<Option<IfName>, BTreeSet<ElementValue>>,
@@ -70,11 +70,11 @@ impl Programs {
             }
             self.guards.insert(element, index)?;
         }
-        // The qdisc may already exist, so an error here matters only if attaching the program fails too.
-        let qdisc = requests.request(vec![write::add_ingress_qdisc(index)]);
+        // An error here matters only if attaching the program fails too.
+        let qdisc = tc::ensure_clsact(requests, index);
         self.guards.guard(index).inspect_err(|_| {
             tracing::warn!(
-                "cannot enable anti-spoofing on {link}; the request for its ingress qdisc returned {qdisc:?}"
+                "cannot enable anti-spoofing on {link}; the request for its qdisc returned {qdisc:?}"
             );
         })
     }
@@ -166,6 +166,7 @@ impl Kernel {
 
     /// Reattaches the guard program to pod links that lost it or were moved in from another namespace.
     pub(crate) fn restore_guards(&mut self, indexes: &BTreeSet<u32>) {
+        self.fast_path.note_links(indexes.iter().copied());
         let Some(programs) = &mut self.programs else { return };
         for index in indexes {
             if self.links.name(*index).is_none() {
@@ -289,7 +290,7 @@ impl Kernel {
 }
 
 /// Returns true if a link has been deleted or replaced in the meantime.
-fn is_gone(link: &IfName, index: u32) -> bool {
+pub(crate) fn is_gone(link: &IfName, index: u32) -> bool {
     if_nametoindex(link.as_str()) != Ok(index)
 }
 

@@ -9,6 +9,7 @@ use crate::read::Links;
 use crate::rtnl::Message;
 use crate::wire::{find, text};
 use crate::write::{self, PlannedRequest};
+use crate::{Dump, KernelError, Rtnl};
 
 /// The handle that marks a root qdisc as Tartan's. Administrators tend to choose small handles, and the kernel
 /// allocates them from 0x8000 up (net/sched/sch_api.c, `qdisc_alloc_handle`).
@@ -16,13 +17,13 @@ const HANDLE: TcHandle = TcHandle { major: 0x7474, minor: 0 };
 const KIND: &str = "tbf";
 
 // From linux/rtnetlink.h and linux/pkt_sched.h.
-const TCA_KIND: u16 = 1;
-const TCA_OPTIONS: u16 = 2;
+pub(crate) const TCA_KIND: u16 = 1;
+pub(crate) const TCA_OPTIONS: u16 = 2;
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TC_LINKLAYER_ETHERNET: u8 = 1;
 /// Size of struct tcmsg, which precedes the attributes.
-const TCMSG_LEN: usize = 20;
+pub(crate) const TCMSG_LEN: usize = 20;
 /// Size of struct tc_ratespec. Struct tc_tbf_qopt holds two of these (rate and peak rate), followed by the limit, the
 /// burst and the burst for the peak rate.
 const RATESPEC_LEN: usize = 12;
@@ -49,9 +50,13 @@ pub(crate) fn remove(index: u32) -> Vec<PlannedRequest> {
     vec![write::plan_removal(RouteNetlinkMessage::DelQueueDiscipline(root(index))).ignore_failure()]
 }
 
-/// Builds a dump request for the qdiscs of all links.
-pub(crate) fn all() -> RouteNetlinkMessage {
-    RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default())
+/// Dumps the qdiscs of all links.
+pub(crate) fn dump(rtnl: &mut Rtnl) -> Result<Dump, KernelError> {
+    match rtnl.dump(&RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default())) {
+        // A kernel without CONFIG_NET_SCHED has no qdiscs.
+        Err(KernelError::Refused { source, .. }) if source.errno == libc::EOPNOTSUPP => Ok(Dump::default()),
+        other => other,
+    }
 }
 
 fn root(index: u32) -> TcMessage {

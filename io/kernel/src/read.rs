@@ -49,6 +49,7 @@ pub(crate) struct LinkSummary {
     pub(crate) up: bool,
     pub(crate) mtu: u32,
     pub(crate) mac: Option<Mac>,
+    pub(crate) kind: Option<LinkKind>,
 }
 
 /// Cache of all links by index, used to resolve the link indexes in other messages.
@@ -79,6 +80,15 @@ impl Links {
 
     pub(crate) fn name(&self, index: u32) -> Option<&IfName> {
         self.known.get(&index).map(|known| &known.name)
+    }
+
+    pub(crate) fn summary(&self, index: u32) -> Option<&LinkSummary> {
+        self.known.get(&index)
+    }
+
+    /// Returns the names and indexes of all links.
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = (&IfName, u32)> {
+        self.known.iter().map(|(index, known)| (&known.name, *index))
     }
 
     /// Returns the name of a link if Tartan owns it.
@@ -227,7 +237,14 @@ impl Links {
 
 impl LinkSummary {
     pub(crate) fn new(seen: &LinkInfo, ours: bool) -> LinkSummary {
-        LinkSummary { name: seen.name.clone(), ours, up: seen.up, mtu: seen.mtu, mac: seen.mac }
+        LinkSummary {
+            name: seen.name.clone(),
+            ours,
+            up: seen.up,
+            mtu: seen.mtu,
+            mac: seen.mac,
+            kind: seen.kind.clone(),
+        }
     }
 }
 

@@ -15,7 +15,6 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::RouteProtocol;
-use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage};
 use tartan_dataplane::{Address, Fdb, Flood, Link, LinkKind, Neighbor, PortMac};
 use tartan_model::{Family, IfName, Mac, Mtu, Vni};
 
@@ -244,20 +243,6 @@ pub(crate) fn change_link(index: u32, from: &Link, to: &Link, master: Option<u32
         requests.push(set_port_options(link_by_index(index), to, changes_segment));
     }
     requests
-}
-
-/// Builds the request that adds an ingress qdisc, to which BPF classifiers attach. A `clsact` qdisc would also add a
-/// hook to the link's egress path.
-pub(crate) fn add_ingress_qdisc(index: u32) -> Request {
-    let mut qdisc = TcMessage::default();
-    qdisc.header = TcHeader {
-        index: index.cast_signed(),
-        handle: TcHandle { major: 0xffff, minor: 0 },
-        parent: TcHandle::INGRESS,
-        ..TcHeader::default()
-    };
-    qdisc.attributes.push(TcAttribute::Kind("ingress".into()));
-    Request::new(Message::NewQueueDiscipline(qdisc), CREATE)
 }
 
 /// Builds the request that deletes a link whose setup failed after it was created.

@@ -102,12 +102,18 @@ impl Xfrm {
 
     /// Adds the notifications since the last call to `events`. A flush does not list the objects that it removed, so it
     /// counts as lost notifications.
-    pub(crate) fn receive_events(&mut self, events: &mut KernelEvents) {
-        let is_complete = self.listener.drain(|message| match message.kind {
-            XFRM_MSG_FLUSHSA | XFRM_MSG_FLUSHPOLICY => events.lost = true,
-            _ => events.rows.extend(message::notice(&message)),
+    /// Returns true if anything has changed, whoever owns it.
+    pub(crate) fn receive_events(&mut self, events: &mut KernelEvents) -> bool {
+        let mut has_changed = false;
+        let is_complete = self.listener.drain(|message| {
+            has_changed = true;
+            match message.kind {
+                XFRM_MSG_FLUSHSA | XFRM_MSG_FLUSHPOLICY => events.lost = true,
+                _ => events.rows.extend(message::notice(&message)),
+            }
         });
         events.lost |= !is_complete;
+        has_changed || !is_complete
     }
 
     /// Applies a step on a state or a policy.

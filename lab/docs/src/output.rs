@@ -17,6 +17,8 @@ static VARYING: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"\b(f[de][0-9a-f]{2}):[0-9a-f:]+", "$1:ADDRESS"),
         (r"\b(t[a-z])?[0-9a-f]{8,}(-dirty)?\b", "ID"),
         (r"\b(\d+(\.\d+)? ?(µs|ms|s|m|h|d))+\b", "DURATION"),
+        // These depend on the traffic of the last second.
+        (r"\d+% of packets cached, \d+ of", "CACHED of"),
         // On a busy machine, a late reply to a probe counts as loss.
         (r"\b\d{1,2}%", "LOSS"),
         // The number depends on whether the nodes have claimed their first blocks.

@@ -10,6 +10,9 @@ use tartan_kernel::netns;
 
 use crate::{Lock, interrupt, lock};
 
+/// Sets `spec.fastPath` in every lab, so that `cargo xtask soak` can repeat tests without the flow cache.
+const FAST_PATH: &str = "LAB_FAST_PATH";
+
 /// What a program did.
 #[derive(Debug)]
 pub struct Run {
@@ -106,7 +109,9 @@ impl Lab {
         interrupt::take_along(name);
         let lab = Lab { name: name.into(), programs: programs.into(), held: None, is_borrowed: false };
         lab.lab(&["down"]).ok();
-        lab.lab(&[&["up"], args].concat()).ok();
+        let fast_path = std::env::var(FAST_PATH).map(|value| format!("fastPath={value}"));
+        let setting = fast_path.iter().flat_map(|setting| ["--set", setting]).collect::<Vec<_>>();
+        lab.lab(&[&["up"], args, &setting].concat()).ok();
         lab
     }
 

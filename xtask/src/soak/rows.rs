@@ -29,6 +29,8 @@ pub(super) struct Row {
 
 /// The program whose tests print rows of their own.
 const SOAK: &str = "soak";
+/// The variable that gives every lab `fastPath: off`, and its value.
+const NO_FAST_PATH: (&str, &str) = ("LAB_FAST_PATH", "off");
 
 const ROWS: &[Row] = &[
     row("pairs", "10 million random pairs of objects and flow: compiled policies against the reference")
@@ -48,6 +50,21 @@ const ROWS: &[Row] = &[
     row("promises", "100 seeded mixes of features and faults: security holds, and reports are true")
         .of("promises", "promises_hold")
         .with("TARTAN_PROMISE_SEEDS", "100"),
+    row("promises-off", "the promises across features with `fastPath: off`")
+        .of("promises", "promises_hold")
+        .with(NO_FAST_PATH.0, NO_FAST_PATH.1),
+    row("guards-off", "the tests of the guards with `fastPath: off`")
+        .of("guards", "")
+        .with(NO_FAST_PATH.0, NO_FAST_PATH.1),
+    row("policy-off", "the policy cases and random policy sets with `fastPath: off`")
+        .of("policy", "")
+        .with(NO_FAST_PATH.0, NO_FAST_PATH.1),
+    row("cached-kills", "100 agents killed under cached TCP and UDP flows: no packet is lost")
+        .of("fast_path", "killed_agents")
+        .with("TARTAN_FAST_PATH_KILLS", "100"),
+    row("cached-debian", "the fast path on Debian's kernels: forwarding, NAT, policy and IPsec")
+        .of("fast_path", "debian::a_short_lab")
+        .needs(kernels::run),
     row(
         "withdrawn",
         "IPsec keys of a password that was replaced while no agent ran end, on Debian's kernels",

@@ -137,7 +137,7 @@ fn completed(mut network: ClusterNetwork, ranges: &[Cidr]) -> Result<Value> {
         network.spec.pools = Some(pools.collect::<Result<_, _>>()?);
     }
     network.complete(None);
-    network.record_encryption(None);
+    network.record_defaults(None);
     network.resolve().map_err(|error| Usage(error.to_string()))?;
     let mut object = serde_json::to_value(&network)?;
     let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object)});

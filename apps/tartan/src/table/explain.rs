@@ -46,6 +46,9 @@ pub(crate) fn explanation(asked: &Explain, told: &Explanation, unused: Option<&B
     let mtu = told.mtu.map_or(String::new(), |mtu| format!(", MTU {mtu}"));
     let encrypted = if told.sealed { "encrypted" } else { "not encrypted" };
     text.extend(told.path.map(|path| format!("path {path}, {encrypted}{mtu}\n")));
+    if told.fast_path {
+        text.push_str("fast path: this node caches the connection once it is established\n");
+    }
     if let Some(route) = &told.route {
         let mtu = if told.path.is_none() { mtu } else { String::new() };
         text.push_str(&format!("route {}{mtu}\n", learned(route)));

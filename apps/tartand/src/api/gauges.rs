@@ -53,6 +53,7 @@ pub(super) fn collect(
     collect_blocks(view, metrics);
     collect_pools(view, metrics);
     collect_kernel(view, metrics);
+    metrics.fast_path.update(&view.kernel.fast_path());
     let mut last = last.0.lock().unwrap_or_else(PoisonError::into_inner);
     collect_denied(view, metrics, &mut last);
     collect_bgp(view, &metrics.bgp, &mut last.sessions);

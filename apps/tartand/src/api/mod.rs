@@ -342,7 +342,7 @@ impl SocketApi {
             _ => None,
         });
         network.complete(stored);
-        network.record_encryption(stored);
+        network.record_defaults(stored);
         Ok(())
     }
 

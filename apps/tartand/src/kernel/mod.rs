@@ -1,6 +1,7 @@
 //! The node's kernel: the rows that it should have, those that it has, and the way from one to the other.
 
 mod datapath;
+mod fast_path;
 mod foreign_rules;
 mod needs;
 mod node_kernel;
@@ -11,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use tartan_api::verb::Guards;
+use tartan_api::verb::{FastPathStatus, Guards};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, KernelState, Key, LinkKind, Neighbor, NetnsRole, Row, Rows, Step};
 use tartan_decide::{Choice, Decision, PeerChoice, Scope, World, lower, query};
@@ -29,6 +30,7 @@ use crate::poll::PollSet;
 use crate::reply::error_chain;
 use crate::state::NodeState;
 use datapath::DatapathSync;
+use fast_path::FastPathSync;
 use foreign_rules::ForeignRules;
 use other_routes::OtherRoutes;
 
@@ -79,6 +81,7 @@ pub(crate) enum RowOwner {
 pub(crate) struct KernelView {
     rows: Reconciler<RowOwner>,
     datapath: DatapathSync,
+    fast_path: FastPathSync,
     foreign_rules: ForeignRules,
     /// Routes and rules of others that win over ours, in words.
     other_routes: OtherRoutes,
@@ -99,6 +102,7 @@ impl<K: NodeKernel> KernelSync<K> {
         let view = KernelView {
             rows: Reconciler::new(NetnsRole::Node),
             datapath: DatapathSync::default(),
+            fast_path: FastPathSync::new(now),
             foreign_rules: ForeignRules::default(),
             other_routes: OtherRoutes::default(),
             covered_routes: Vec::new(),
@@ -185,6 +189,7 @@ impl<K: NodeKernel> KernelSync<K> {
             self.view.rows.read_settings(&mut self.kernel);
             self.view.is_guarded_by_programs = self.kernel.is_guarded_by_programs();
             self.view.filters_bridged_packets = self.kernel.filters_bridged_packets();
+            self.view.fast_path.refresh(&self.kernel, needs.foreign_rules == Freshness::Now, now);
         }
         if needs.denials {
             self.view.denied = self.kernel.denied().map_err(|error| error.to_string());
@@ -211,6 +216,9 @@ impl<K: NodeKernel> KernelSync<K> {
             self.announce_stations(peer);
         }
         self.is_datapath_stale |= matches!(scope, Scope::Node | Scope::Network(_) | Scope::Peer(_));
+        if matches!(scope, Scope::Node | Scope::Network(_) | Scope::Endpoint(_)) {
+            self.view.fast_path.mark_stale();
+        }
         self.set_rows(RowOwner::Scope(scope.clone()), rows);
     }
 
@@ -241,6 +249,7 @@ impl<K: NodeKernel> KernelSync<K> {
     /// Takes everything of ours out of the kernel with the next reconciliation, and wants nothing any more.
     pub(crate) fn clear(&mut self) {
         (self.is_cleared, self.is_datapath_stale) = (true, true);
+        self.view.fast_path.mark_stale();
         self.view.rows.clear_desired();
         self.request_sweep();
     }
@@ -279,6 +288,16 @@ impl<K: NodeKernel> KernelSync<K> {
             (self.sweep_requested, self.sweep_at) = (false, None);
             (self.swept, self.is_sweep_complete) = (Some(is_read), is_read);
         }
+    }
+
+    /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay. Returns
+    /// true if the cache was loaded just now, which takes about 0.1 s.
+    pub(crate) fn settle_fast_path(&mut self, world: &World, now: Instant) -> bool {
+        let was_active = self.view.fast_path.is_active();
+        if self.is_cleared || world.local.in_sync() {
+            self.view.fast_path.settle(&mut self.kernel, Some(world).filter(|_| !self.is_cleared), now);
+        }
+        !was_active && self.view.fast_path.is_active()
     }
 
     /// Takes in whether the kernel could be read, if it had to be.
@@ -379,7 +398,7 @@ impl<K: NodeKernel> KernelSync<K> {
 
     /// When the event loop has to tick for the kernel.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let view = [self.view.datapath.deadline(), self.view.rows.deadline()];
+        let view = [self.view.datapath.deadline(), self.view.fast_path.deadline(), self.view.rows.deadline()];
         let optional = [self.sweep_at, self.retry_at].into_iter().chain(view).flatten();
         optional.chain([self.full_resync_at]).min()
     }
@@ -427,6 +446,10 @@ impl KernelView {
 
     pub(crate) fn guards(&self) -> Guards {
         if self.is_guarded_by_programs { Guards::Programs } else { Guards::Rules }
+    }
+
+    pub(crate) fn fast_path(&self) -> FastPathStatus {
+        self.fast_path.status()
     }
 
     /// Whether packets within a bridge pass the hooks of IP.

@@ -10,11 +10,11 @@ use std::path::Path;
 
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 use tartan_dataplane::policy::Direction;
-use tartan_dataplane::{Connection, ForeignChain, NetnsToken};
+use tartan_dataplane::{Connection, FastPathSetup, ForeignChain, NetnsToken};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
-    DenialLog, Denied, FdbUsage, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection,
-    supports_address_protocol,
+    BpfError, CacheUsage, DenialLog, Denied, FastPathError, FdbUsage, ForeignLimit, Kernel, KernelError,
+    Marks, NetnsError, RouteMatch, TcpConnection, supports_address_protocol,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
 use tartan_reconcile::Dataplane;
@@ -172,6 +172,40 @@ pub trait NodeKernel: Dataplane {
     /// When the kernel cannot be read.
     fn foreign_chains(&mut self) -> Result<&[ForeignChain], KernelError>;
 
+    /// Attaches the flow cache to these links, and removes it from all others.
+    ///
+    /// # Errors
+    /// Fails if the node cannot use the cache, which is the default for simulated kernels.
+    fn set_fast_path(&mut self, _setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+        Err(FastPathError::Unsupported(None))
+    }
+
+    /// Returns true if links or classifiers have changed since the flow cache was set.
+    fn is_fast_path_stale(&self) -> bool {
+        false
+    }
+
+    /// Returns the counters of the flow cache.
+    ///
+    /// # Errors
+    /// Fails if they cannot be read.
+    fn fast_path_usage(&self) -> Result<CacheUsage, BpfError> {
+        Ok(CacheUsage::default())
+    }
+
+    /// Returns true if the result of [`NodeKernel::foreign_limit`] may have changed.
+    fn has_unread_limits(&self) -> bool {
+        false
+    }
+
+    /// Returns a rule of another program that the flow cache must not bypass.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be read.
+    fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
+        Ok(None)
+    }
+
     /// How many packets left by these devices.
     fn sent_packets(&mut self, devices: &[IfName]) -> u64;
 
@@ -317,6 +351,26 @@ impl NodeKernel for Kernel {
 
     fn foreign_chains(&mut self) -> Result<&[ForeignChain], KernelError> {
         Kernel::foreign_chains(self)
+    }
+
+    fn set_fast_path(&mut self, setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+        Kernel::set_fast_path(self, setup)
+    }
+
+    fn is_fast_path_stale(&self) -> bool {
+        Kernel::is_fast_path_stale(self)
+    }
+
+    fn fast_path_usage(&self) -> Result<CacheUsage, BpfError> {
+        Kernel::fast_path_usage(self)
+    }
+
+    fn has_unread_limits(&self) -> bool {
+        Kernel::has_unread_limits(self)
+    }
+
+    fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
+        Kernel::foreign_limit(self)
     }
 
     fn sent_packets(&mut self, devices: &[IfName]) -> u64 {

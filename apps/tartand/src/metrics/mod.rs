@@ -2,6 +2,7 @@
 
 mod authorizer;
 mod bgp;
+mod fast_path;
 mod mesh;
 mod sleeve;
 
@@ -22,6 +23,7 @@ use tartan_dataplane::policy::Direction;
 
 pub(crate) use authorizer::AuthorizerMetrics;
 pub(crate) use bgp::{BgpMetrics, StateLabels};
+pub(crate) use fast_path::FastPathMetrics;
 pub(crate) use mesh::{MemberLabels, MeshMetrics, TrafficLabels};
 pub(crate) use sleeve::{CipherLabels, DropLabels, OutcomeLabels, SleeveMetrics};
 
@@ -137,6 +139,7 @@ pub struct Metrics {
     pub(crate) authorizer: AuthorizerMetrics,
     pub(crate) bgp: BgpMetrics,
     pub(crate) sleeve: SleeveMetrics,
+    pub(crate) fast_path: FastPathMetrics,
     pub(crate) mesh: MeshMetrics,
     pub(crate) resident: Gauge,
     pub(crate) cpu: Seconds,
@@ -185,6 +188,7 @@ impl Metrics {
             authorizer: AuthorizerMetrics::default(),
             bgp: BgpMetrics::default(),
             sleeve: SleeveMetrics::default(),
+            fast_path: FastPathMetrics::default(),
             mesh: MeshMetrics::default(),
             resident: Gauge::default(),
             cpu: Seconds::default(),
@@ -278,6 +282,7 @@ impl Metrics {
         self.authorizer.register(of.sub_registry_with_prefix("authorizer"));
         self.bgp.register(of.sub_registry_with_prefix("bgp"));
         self.sleeve.register(of.sub_registry_with_prefix("sleeve"));
+        self.fast_path.register(of.sub_registry_with_prefix("fast_path"));
         self.mesh.register(of);
         let of = self.registry.sub_registry_with_prefix("process");
         of.register_with_unit("resident_memory", "Resident memory", Unit::Bytes, self.resident.clone());

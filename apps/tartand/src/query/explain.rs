@@ -7,7 +7,7 @@ use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{RoutingState, query};
-use tartan_model::{Family, NetnsPlace, NetworkName, NodeId};
+use tartan_model::{Family, NetnsPlace, NetworkName, NodeId, Path, Protocol};
 use tartan_probe::Health;
 
 use crate::cluster::{Members, ServiceTargets};
@@ -55,7 +55,28 @@ impl View<'_> {
             told.hint = told.hint.or_else(|| self.loss_between(ends));
             told.hint = told.hint.or_else(|| health.doubt_between(ends).filter(|_| told.problem.is_none()));
         }
+        told.fast_path = told.works() && self.is_cached(&asked, &told);
         Ok(told)
+    }
+
+    /// Returns true if this node's flow cache forwards a connection. The sleeve, Open vSwitch, IPsec without VXLAN and connections to the node
+    /// itself always take the kernel's path.
+    fn is_cached(&self, asked: &Explain, told: &Explanation) -> bool {
+        let world = self.state.world();
+        let ends = [told.from, told.to];
+        let is_local = |address: &IpAddr| query::node_at(world, *address) == Some(world.local.id());
+        let mut local = ends.into_iter().filter(is_local).peekable();
+        let has_path = match told.path {
+            Some(Path::Sleeve | Path::Relay) => false,
+            Some(Path::Direct) => !told.encrypted,
+            Some(Path::Vxlan) => query::datapath(world).is_none(),
+            None => true,
+        };
+        self.kernel.fast_path().active
+            && [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&asked.protocol.0)
+            && has_path
+            && local.peek().is_some()
+            && local.all(|address| query::has_fast_path(world, address))
     }
 
     /// Returns a hint if the path between this node and the node of an end loses some packets.

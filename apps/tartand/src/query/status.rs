@@ -47,6 +47,7 @@ impl View<'_> {
             endpoints: world.workloads.endpoints().count(),
             guards: self.kernel.guards(),
             guarded_by: self.kernel.guards().name().into(),
+            fast_path: Some(self.kernel.fast_path()),
             policies: world.policy.enforced_count(),
             remote_endpoints: world.workloads.remote_endpoints(&world.networks, &world.ipam).count(),
             name_servers: self.names.servers(self.state.world()),

@@ -212,6 +212,7 @@ fn explain_addresses(
         encrypted: is_encrypted,
         probe: None,
         allowed_backends: None,
+        fast_path: false,
     }
 }
 
@@ -505,6 +506,7 @@ fn isolated_networks((from, to): (IpAddr, IpAddr), reason: String) -> Explanatio
         encrypted: false,
         probe: None,
         allowed_backends: None,
+        fast_path: false,
     }
 }
 

@@ -301,7 +301,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 14] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 15] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -319,5 +319,6 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 14] {
         ("policy", network.policy.to_string()),
         ("encryption", word(&network.encryption)),
         ("serviceMesh", network.service_mesh.to_string()),
+        ("fastPath", word(&network.fast_path)),
     ]
 }

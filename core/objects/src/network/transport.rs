@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tartan_model::{Encryption, Path};
 
-use super::{Network, Spec};
+use super::{FastPath, Network, Spec};
 
 /// What release 0.1.0 would refuse in a ClusterNetwork. Where agents of that release may read the network, this is kept beside it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +17,9 @@ pub struct Transport {
     /// `spec.serviceMesh`.
     #[serde(default, rename = "serviceMesh", skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
+    /// `spec.fastPath`.
+    #[serde(default, rename = "fastPath", skip_serializing_if = "Option::is_none")]
+    pub fast_path: Option<FastPath>,
 }
 
 impl Transport {
@@ -24,7 +27,12 @@ impl Transport {
     pub fn take_from(spec: &mut Spec) -> Option<Transport> {
         let paths = spec.paths.take_if(|paths| paths.iter().any(|path| path.is_by_agents()));
         let encryption = spec.encryption.take_if(|encryption| *encryption != Encryption::Off);
-        let transport = Transport { paths, encryption, service_mesh: spec.service_mesh.take() };
+        let transport = Transport {
+            paths,
+            encryption,
+            service_mesh: spec.service_mesh.take(),
+            fast_path: spec.fast_path.take(),
+        };
         spec.paths = spec.paths.take().or_else(|| transport.other_paths());
         (transport != Transport::default()).then_some(transport)
     }
@@ -36,6 +44,7 @@ impl Transport {
         }
         spec.encryption = self.encryption.or(spec.encryption);
         spec.service_mesh = self.service_mesh.or(spec.service_mesh);
+        spec.fast_path = self.fast_path.or(spec.fast_path);
     }
 
     /// The network with what was taken out of it. An agent of release 0.1.0 may have changed its paths since: then those hold.
@@ -46,6 +55,7 @@ impl Transport {
             paths: paths.unwrap_or(network.paths),
             encryption: self.encryption.unwrap_or(network.encryption),
             service_mesh: self.service_mesh.unwrap_or(network.service_mesh),
+            fast_path: self.fast_path.unwrap_or(network.fast_path),
             ..network
         }
     }
@@ -77,6 +87,7 @@ mod tests {
             (json!({"encryption": "preferred"}), json!({})),
             (json!({"policy": true, "serviceMesh": true}), json!({"policy": true})),
             (json!({"serviceMesh": false}), json!({})),
+            (json!({"fastPath": "auto"}), json!({})),
         ] {
             let mut network = spec(written.clone());
             let transport = Transport::take_from(&mut network).unwrap();

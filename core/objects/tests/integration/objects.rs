@@ -158,6 +158,7 @@ spec:
                 egress_to_node: Some(EgressToNode::Policy),
                 encryption: Some(Encryption::Off),
                 service_mesh: Some(false),
+                fast_path: None,
             },
             ..cluster_network("default")
         }
@@ -364,6 +365,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
                 .map(|is_on| if is_on { EgressToNode::Policy } else { EgressToNode::Allow }),
             encryption,
             service_mesh: policy.filter(|is_on| *is_on),
+            fast_path: None,
         }
     })
 }

@@ -16,7 +16,7 @@ use crate::KernelError;
 use crate::wire::{self, Attributes};
 
 /// The table families that see forwarded packets, with the names that `nft` uses for them.
-const FAMILIES: [(u8, &str); 4] =
+pub(super) const FAMILIES: [(u8, &str); 4] =
     [(NFPROTO_IPV4, "ip"), (NFPROTO_IPV6, "ip6"), (NFPROTO_INET, "inet"), (NFPROTO_BRIDGE, "bridge")];
 /// Maximum number of rules read from one table. A table with more rules is left out of the result.
 const MAX_RULES: usize = 20_000;
@@ -80,6 +80,10 @@ pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
     Ok(all)
 }
 
+pub(super) fn is_own_table(name: &str) -> bool {
+    [TABLE, policy::TABLE, name_server::TABLE].contains(&name)
+}
+
 fn hook(body: &[u8]) -> Option<u32> {
     wire::find(body, NFTA_CHAIN_HOOK).and_then(|hook| number(wire::find(hook, NFTA_HOOK_HOOKNUM)?))
 }
@@ -99,7 +103,7 @@ fn number(value: &[u8]) -> Option<u32> {
 
 fn chain(family: &'static str, body: &[u8]) -> Option<ForeignChain> {
     let (table, name) = (text(body, NFTA_CHAIN_TABLE)?, text(body, NFTA_CHAIN_NAME)?);
-    if [TABLE, policy::TABLE, name_server::TABLE].contains(&table.as_str()) {
+    if is_own_table(&table) {
         return None;
     }
     // Only base chains on the forward hook are entry points; NAT chains drop nothing on their own. In bridge tables the

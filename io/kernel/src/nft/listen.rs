@@ -8,10 +8,11 @@ use tartan_dataplane::nftables::TableFamily;
 use tartan_dataplane::{Notice, Row};
 
 use super::uapi::*;
-use super::{docker, elements, policy, socket};
+use super::{docker, elements, foreign, policy, socket};
 use crate::KernelError;
 use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Messages};
+use crate::wire;
 
 /// Size of the receive buffer, in which notifications wait until they are read.
 const RECEIVE_BUFFER_SIZE: usize = 4 << 20;
@@ -36,6 +37,10 @@ pub(crate) struct Changes {
     pub(crate) policy_stale: bool,
     /// Tables, chains or rules of other programs may have changed.
     pub(crate) foreign: bool,
+    /// Anything in the tables of other programs may have changed, including set elements.
+    pub(crate) foreign_contents: bool,
+    /// A notification arrived or was lost.
+    pub(crate) any: bool,
 }
 
 /// The netlink port IDs of Tartan's own sockets. Changes made through these sockets do not make the tables stale.
@@ -66,6 +71,7 @@ impl Listener {
                 Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => return changes,
                 Err(error) => {
                     (changes.stale, changes.policy_stale, changes.foreign) = (true, true, true);
+                    (changes.foreign_contents, changes.any) = (true, true);
                     // After an overrun, keep reading. Any other error would repeat forever, so return.
                     if !matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EMSGSIZE)) {
                         return changes;
@@ -83,7 +89,10 @@ impl AsFd for Listener {
 }
 
 fn handle_message(message: &rtnl::Message<'_>, ports: OwnPortIds, changes: &mut Changes) {
+    changes.any = true;
     changes.foreign |= is_foreign(message);
+    changes.foreign_contents |= socket::kind_of(message) != Some(NFT_MSG_NEWGEN)
+        && !socket::body(message).and_then(table_of).is_some_and(foreign::is_own_table);
     changes.stale |= docker::affects_docker_chains(message) && message.port() != ports.ruleset;
     let (Some((kind, family)), Some(body)) = (socket::kind_and_family(message), socket::body(message)) else {
         return;
@@ -104,6 +113,11 @@ fn handle_message(message: &rtnl::Message<'_>, ports: OwnPortIds, changes: &mut 
         NFT_MSG_NEWSETELEM => Notice::Is(row),
         _ => Notice::Gone(row.key()),
     }));
+}
+
+/// Returns the name of a message's table, which is attribute 1 for every type of object.
+fn table_of(body: &[u8]) -> Option<&str> {
+    wire::text(wire::find(body, NFTA_TABLE_NAME)?)
 }
 
 /// Returns true if a notification reports a change to another program's table, chain or rule, in any address family.

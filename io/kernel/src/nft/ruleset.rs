@@ -18,7 +18,7 @@ use tartan_model::Family;
 use super::docker::{self, UserChains};
 use super::socket::{Batch, Nftables};
 use super::uapi::*;
-use super::{elements, foreign};
+use super::{ForeignLimit, elements, foreign, limits};
 use crate::wire::{self, Attributes};
 use crate::{Denied, KernelError, Refused};
 
@@ -204,6 +204,11 @@ impl Ruleset {
     /// Fails if nftables cannot be read.
     pub(crate) fn foreign_chains(&mut self) -> Result<Vec<ForeignChain>, KernelError> {
         foreign::read(&mut self.nft)
+    }
+
+    /// Returns a rate limit or quota in other programs' rules for forwarded packets.
+    pub(crate) fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
+        limits::find_any(&mut self.nft)
     }
 
     /// Applies steps to the ruleset and its set elements, and returns one result per step. Tries a single transaction

@@ -27,7 +27,7 @@ pub(crate) struct Host {
     pub(crate) address: IpAddr,
 }
 
-/// Both hosts. Their pods have addresses of the underlay's family.
+/// Both hosts. `family` is that of their pods.
 pub(crate) struct Hand {
     hosts: [Host; 2],
     family: Family,
@@ -35,9 +35,9 @@ pub(crate) struct Hand {
 
 impl Hand {
     /// Two hosts whose pods reach each other through VXLAN.
-    pub(crate) fn overlay(lab: &Lab, family: Family) -> Hand {
-        let hand = Hand::plug(lab, family, ["v1", "v2"], FIRST);
-        let mtu = MTU - family.vxlan_overhead();
+    pub(crate) fn overlay(lab: &Lab, underlay: Family, family: Family) -> Hand {
+        let hand = Hand::plug(lab, [underlay, family], ["v1", "v2"], FIRST);
+        let mtu = MTU - underlay.vxlan_overhead();
         for (host, peer) in hand.pairs() {
             hand.add_overlay(host, peer, mtu);
             hand.lead(host, &format!("via {} dev vx onlink", peer.next_hop(family)), peer, mtu);
@@ -47,9 +47,44 @@ impl Hand {
 
     /// Two hosts whose pods reach each other over the wire as it is.
     pub(crate) fn direct(lab: &Lab, family: Family) -> Hand {
-        let hand = Hand::plug(lab, family, ["h1", "h2"], FIRST + 2);
+        let hand = Hand::plug(lab, [family; 2], ["h1", "h2"], FIRST + 2);
         for (host, peer) in hand.pairs() {
             hand.lead(host, &format!("via {} dev eth0", peer.address), peer, MTU);
+        }
+        hand
+    }
+
+    /// Makes both hosts track connections.
+    pub(crate) fn with_conntrack(self) -> Hand {
+        let rules = "table inet tracked { chain forward { type filter hook forward priority 0; ct state established accept; }; }\n";
+        self.hosts.iter().for_each(|host| drop(inside(&host.netns, &["nft", "-f", "-"], rules)));
+        self
+    }
+
+    /// Two hosts whose pods reach each other through `tunnel.bpf.c`, over IPv4.
+    pub(crate) fn bpf_tunnel(lab: &Lab, family: Family) -> Hand {
+        let hand = Hand::plug(lab, [Family::Ipv4, family], ["b1", "b2"], FIRST);
+        let (mtu, folder) = (MTU - Family::Ipv4.vxlan_overhead(), tempfile::tempdir().expect("a folder"));
+        for (host, peer) in hand.pairs() {
+            ip(
+                &host.netns,
+                &format!("link add vx mtu {mtu} up type vxlan external dstport 4790 nolearning\n"),
+            );
+            hand.lead(host, "dev vx", peer, mtu);
+            let read =
+                |netns: &str, file: &str| inside(netns, &["cat", &format!("/sys/class/net/{file}")], "");
+            let IpAddr::V4(peer) = peer.address else { panic!("expected an IPv4 underlay") };
+            let script = format!(
+                "clang -target bpf -O2 -DTUNNEL={} -DPOD={} -DPEER={} -DPOD_MAC=0x{} -x c -c - -o $0
+                 tc qdisc add dev pod clsact; tc filter add dev pod ingress bpf da obj $0 sec from_pod
+                 tc qdisc add dev vx clsact; tc filter add dev vx ingress bpf da obj $0 sec from_tunnel",
+                read(&host.netns, "vx/ifindex").trim(),
+                read(&host.netns, "pod/ifindex").trim(),
+                peer.to_bits(),
+                read(&host.pod, "eth0/address").trim().replace(':', ",0x"),
+            );
+            let object = folder.path().join("tunnel.o").display().to_string();
+            inside(&host.netns, &["sh", "-ec", &script, &object], include_str!("tunnel.bpf.c"));
         }
         hand
     }
@@ -64,7 +99,7 @@ impl Hand {
         open: impl Fn(&Host, &Host) -> T,
     ) -> (Hand, [T; 2]) {
         let names = [1, 2].map(|end| format!("d{number}-{end}"));
-        let hand = Hand::plug(lab, Family::Ipv4, [&names[0], &names[1]], FIRST + 4 + 2 * number);
+        let hand = Hand::plug(lab, [Family::Ipv4; 2], [&names[0], &names[1]], FIRST + 4 + 2 * number);
         let opened = hand.pairs().map(|(host, peer)| open(host, peer));
         for (host, peer) in hand.pairs() {
             hand.lead(host, &format!("dev {device}"), peer, mtu);
@@ -73,9 +108,9 @@ impl Hand {
     }
 
     /// Plugs two hosts with a pod each into the wire of a lab, which takes them down with itself.
-    fn plug(lab: &Lab, family: Family, names: [&str; 2], first: u32) -> Hand {
+    fn plug(lab: &Lab, [underlay, family]: [Family; 2], names: [&str; 2], first: u32) -> Hand {
         let lab: LabName = lab.name().parse().expect("a lab's name");
-        let layout = Layout::plain(family);
+        let layout = Layout::plain(underlay);
         let hosts = [1, 2].map(|number| {
             let (node, index) = (names[number as usize - 1], first + number);
             let address = layout.node_address(index).expect("an address");
@@ -188,13 +223,16 @@ pub(crate) fn ip(netns: &str, lines: &str) {
     inside(netns, &["ip", "-batch", "-"], lines);
 }
 
-fn inside(netns: &str, command: &[&str], input: &str) {
+fn inside(netns: &str, command: &[&str], input: &str) -> String {
     let mut child = Command::new("ip")
         .args(["netns", "exec", netns])
         .args(command)
         .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
         .spawn()
         .expect("iproute2 is there");
     child.stdin.take().expect("a pipe").write_all(input.as_bytes()).expect("to write");
-    assert!(child.wait().expect("to wait").success(), "{command:?} in {netns}: {input}");
+    let output = child.wait_with_output().expect("to wait");
+    assert!(output.status.success(), "{command:?} in {netns}: {input}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -7,6 +7,7 @@
     reason = "a test that cannot go on stops"
 )]
 
+mod fast_path;
 mod hand;
 mod sleeve;
 
@@ -55,7 +56,7 @@ fn compare(family: Family, word: &str) {
     let canal = up("bench-canal", &["--preset", "canal"]);
     let calico = up("bench-calico", &["--preset", "calico"]);
     let bare = up("bench-bare", &["--set", "attachment=routed", "--set", "masquerade=false"]);
-    let (overlay, again) = (Hand::overlay(&flannel, family), Hand::overlay(&canal, family));
+    let (overlay, again) = (Hand::overlay(&flannel, family, family), Hand::overlay(&canal, family, family));
     let routes = Hand::direct(&calico, family);
     let mut all = [
         series("Host to host", overlay.line()),
@@ -68,6 +69,11 @@ fn compare(family: Family, word: &str) {
         series("A/A control: host to host", again.line()),
         series("A/A control: manual VXLAN", again.pods()),
     ];
+    measure(&mut all);
+    print(word, &all);
+}
+
+fn measure(all: &mut [Series]) {
     for round in 0..ROUNDS + WARM_UP {
         // One way right after the other, so that a machine that changes its pace does so for all; each round begins with
         // another, and every second goes the other way round.
@@ -83,7 +89,6 @@ fn compare(family: Family, word: &str) {
             }
         }
     }
-    print(word, &all);
 }
 
 fn series(name: &'static str, way: Way) -> Series {

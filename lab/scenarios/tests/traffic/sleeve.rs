@@ -39,7 +39,8 @@ fn sleeve() {
     let _lock = lock();
     let up = |name| Lab::beside(name, &["--nodes", "1", "--pods", "0", "--family", "ipv4"]);
     let (lab, other) = (up("bench-sleeve"), up("bench-sleeve-2"));
-    let (vxlan, again) = (Hand::overlay(&lab, Family::Ipv4), Hand::overlay(&other, Family::Ipv4));
+    let (vxlan, again) =
+        (Hand::overlay(&lab, Family::Ipv4, Family::Ipv4), Hand::overlay(&other, Family::Ipv4, Family::Ipv4));
     let through_sleeve = |number, is_sealed| {
         let mtu = MTU - Family::Ipv4.sleeve_overhead(is_sealed);
         Hand::through(&lab, number, "tartan-sl", mtu, |host, peer| tunnel(host, peer, is_sealed))

@@ -196,8 +196,8 @@ impl ClusterBackend for GossipCluster {
             if let Err(refusal) = member.check_disk() {
                 return reply.send(Err(refusal));
             }
-            let put = objects::put(member.mesh(), &object).and_then(|(action, input)| {
-                input.into_iter().for_each(|input| member.handle(input, thread::now()));
+            let put = objects::put(member.mesh(), &object).and_then(|(action, inputs)| {
+                inputs.into_iter().for_each(|input| member.handle(input, thread::now()));
                 objects::confirm(member.mesh(), &object).map(|()| action)
             });
             member.tell_afterwards(move || reply.send(put));
@@ -211,7 +211,8 @@ impl ClusterBackend for GossipCluster {
                 return reply.send(Err(refusal));
             }
             let deleted = objects::delete(member.mesh(), kind, &name);
-            let deleted = deleted.map(|input| member.handle(input, thread::now()));
+            let deleted = deleted
+                .map(|inputs| inputs.into_iter().for_each(|input| member.handle(input, thread::now())));
             member.tell_afterwards(move || reply.send(deleted));
         })
     }

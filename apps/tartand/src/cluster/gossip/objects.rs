@@ -1,10 +1,11 @@
-//! Reading, writing and deleting the objects that people write. Each is a record of the mesh, as a whole: no earlier release has to
-//! read it.
+//! Reading, writing and deleting the objects that people write. Each is a record of the mesh. A ClusterNetwork's `fastPath` is a
+//! second record, because older members would reject a network with that key.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_gossip::{Input, MAX_VALUE, Mesh};
-use tartan_model::Pool;
+use tartan_model::{NetworkName, Pool};
+use tartan_objects::network::{FastPath, Transport};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::EntryKey;
 
@@ -13,7 +14,7 @@ use crate::reply::failure;
 
 /// The objects of a kind, or the one of this name.
 pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let parse = |value: &[u8]| Object::from_stored(kind, value).ok();
+    let parse = |value: &[u8]| Some(with_fast_path(mesh, Object::from_stored(kind, value).ok()?));
     let Some(name) = name else {
         return Ok(mesh.records(kind.prefix()).filter_map(|(_, value)| parse(value)).collect());
     };
@@ -21,8 +22,26 @@ pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<V
     value.and_then(parse).map(|object| vec![object]).ok_or_else(|| not_found(kind, name))
 }
 
+/// Adds the separately stored setting to a ClusterNetwork.
+fn with_fast_path(mesh: &Mesh, mut object: Object) -> Object {
+    if let Object::ClusterNetwork(network) = &mut object
+        && let Some(value) = mesh.record(&EntryKey::Transport(network.metadata.name.clone()).to_string())
+        && let Ok(transport) = serde_json::from_slice::<Transport>(value)
+    {
+        network.spec.fast_path = transport.fast_path;
+    }
+    object
+}
+
+/// Returns the write that stores a network's `fastPath`, unless the mesh has that value.
+fn put_fast_path(mesh: &Mesh, network: NetworkName, fast_path: Option<FastPath>) -> Option<Input> {
+    let key = EntryKey::Transport(network).to_string();
+    let value = fast_path.is_some().then(|| encode(&Transport { fast_path, ..Transport::default() }));
+    (mesh.record(&key) != value.as_deref()).then_some(Input::Put { key, value })
+}
+
 /// What has to be written for an object, if anything, and what that does.
-pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>), Failure> {
+pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), Failure> {
     let (kind, name) = (object.kind(), object.name());
     let invalid = |why: &str| failure(FailureCode::Invalid, format!("{kind} {name}: {why}"));
     let key = ObjectKey::new(kind, &name).ok_or_else(|| invalid("invalid object name"))?;
@@ -33,7 +52,14 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>
             "spec.pools: a mesh allocates blocks automatically; remove firstBlock, lastBlock and reservations",
         ));
     }
-    let (key, text) = (EntryKey::Object(key).to_string(), encode(object));
+    let mut object = object.clone();
+    let setting = match &mut object {
+        Object::ClusterNetwork(network) => {
+            put_fast_path(mesh, network.metadata.name.clone(), network.spec.fast_path.take())
+        }
+        _ => None,
+    };
+    let (key, text) = (EntryKey::Object(key).to_string(), encode(&object));
     if text.len() > MAX_VALUE {
         return Err(invalid(&format!(
             "the object is too large: {} bytes, the limit is {MAX_VALUE}",
@@ -42,15 +68,16 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Option<Input>
     }
     let old = mesh.record(&key);
     let says_the_same =
-        |old: &[u8]| Object::from_stored(kind, old).is_ok_and(|old| old.says_the_same(object));
+        |old: &[u8]| Object::from_stored(kind, old).is_ok_and(|old| old.says_the_same(&object));
     let action = match old {
-        Some(old) if says_the_same(old) => Action::Unchanged,
+        Some(old) if setting.is_none() && says_the_same(old) => Action::Unchanged,
         Some(_) => Action::Configured,
         None => Action::Created,
     };
     // An object that says the same may come from another line, which is kept.
     let is_written = old == Some(text.as_slice());
-    Ok((action, (!is_written).then_some(Input::Put { key, value: Some(text) })))
+    let record = (!is_written).then_some(Input::Put { key, value: Some(text) });
+    Ok((action, setting.into_iter().chain(record).collect()))
 }
 
 /// Makes sure that an object was written.
@@ -64,10 +91,12 @@ pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
 }
 
 /// What has to be written for an object to be gone.
-pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Input, Failure> {
+pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Vec<Input>, Failure> {
     get(mesh, kind, Some(name))?;
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    Ok(Input::Put { key: EntryKey::Object(key).to_string(), value: None })
+    let setting = key.network_name().and_then(|network| put_fast_path(mesh, network, None));
+    let record = Input::Put { key: EntryKey::Object(key).to_string(), value: None };
+    Ok([record].into_iter().chain(setting).collect())
 }
 
 /// Whether a pool says which nodes get which blocks.

@@ -1,0 +1,201 @@
+//! Activates the node's flow cache when its networks ask for it and nothing on the node rules it out.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use tartan_api::verb::FastPathStatus;
+use tartan_dataplane::FastPathSetup;
+use tartan_decide::{World, query};
+use tartan_kernel::CacheUsage;
+use tartan_model::IfName;
+use tracing::{info, warn};
+
+use crate::kernel::NodeKernel;
+use crate::reply::error_chain;
+
+/// The longest time between two checks of the conntrack settings, and until other programs' changed rules are read.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Reading other programs' rules takes at most one part in so many of the time.
+const RULES_SHARE: u32 = 100;
+/// The time until a failed activation is repeated. It doubles with each failure.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LAST_RETRY: Duration = Duration::from_secs(600);
+/// With nftables guards, a new pod's link is left alone for this time, so that chained CNI plugins can add their qdiscs.
+const PLUGIN_TIME: Duration = Duration::from_secs(2);
+
+/// The state of the fast path.
+pub(super) struct FastPathSync {
+    /// The reason why the cache is inactive, or `None` if it is active.
+    reason: Option<String>,
+    usage: CacheUsage,
+    /// True if the desired state may have changed.
+    is_stale: bool,
+    checked_at: Instant,
+    /// The time of the next step that no event announces.
+    due: Option<Instant>,
+    limits: LimitCheck,
+    /// The last failure to activate the cache.
+    failure: Option<Failure>,
+    /// The time from which each pod's link may have the cache. `None` until the first activation.
+    pods: Option<BTreeMap<IfName, Instant>>,
+}
+
+struct Failure {
+    message: String,
+    at: Instant,
+    pause: Duration,
+}
+
+/// The last search for other programs' rate limits and quotas.
+struct LimitCheck {
+    /// The limit that was found, or the reason why none can be ruled out.
+    obstacle: Option<String>,
+    next_read: Instant,
+    /// True while a network asks for the fast path.
+    is_needed: bool,
+}
+
+impl FastPathSync {
+    pub(super) fn new(now: Instant) -> FastPathSync {
+        FastPathSync {
+            reason: Some("the agent has not completed its initial sync".into()),
+            usage: CacheUsage::default(),
+            is_stale: true,
+            checked_at: now,
+            due: None,
+            limits: LimitCheck { obstacle: None, next_read: now, is_needed: false },
+            failure: None,
+            pods: None,
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.due
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.reason.is_none()
+    }
+
+    /// Records that a network, the uplink or a pod has changed.
+    pub(super) fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Prepares the answer to a query. For a user, who may just have removed an obstacle, all checks are repeated.
+    pub(super) fn refresh(&mut self, kernel: &impl NodeKernel, is_user: bool, now: Instant) {
+        if is_user {
+            (self.is_stale, self.limits.next_read) = (true, now);
+            self.failure.iter_mut().for_each(|failure| failure.pause = FIRST_RETRY);
+        }
+        match kernel.fast_path_usage() {
+            Ok(usage) => self.usage = usage,
+            Err(error) => warn!("{}", error_chain(&error)),
+        }
+    }
+
+    /// Brings the kernel to the desired state. `world` is `None` once the node has left its cluster.
+    pub(super) fn settle(&mut self, kernel: &mut impl NodeKernel, world: Option<&World>, now: Instant) {
+        let is_due = self.due.is_some_and(|due| now >= due) || now >= self.checked_at + CHECK_INTERVAL;
+        let has_new_rules = self.limits.is_needed && kernel.has_unread_limits();
+        if !self.is_stale && !is_due && !has_new_rules && !kernel.is_fast_path_stale() {
+            return;
+        }
+        (self.is_stale, self.checked_at, self.due) = (false, now, None);
+        let setup = world.ok_or_else(|| "the node has left the cluster".to_owned());
+        let setup = setup.and_then(|world| query::fast_path(world).map_err(|reason| reason.to_string()));
+        self.limits.is_needed = setup.is_ok();
+        let reason = setup.and_then(|setup| self.activate(kernel, setup, now)).err();
+        if reason.is_some() {
+            // Removing the cache cannot fail.
+            kernel.set_fast_path(None).ok();
+            self.usage = CacheUsage::default();
+        } else if self.reason.is_some() {
+            self.refresh(kernel, false, now);
+        }
+        if reason != self.reason {
+            match &reason {
+                Some(reason) => info!("the fast path is inactive: {reason}"),
+                None => info!("the fast path is active"),
+            }
+        }
+        self.reason = reason;
+    }
+
+    fn activate(
+        &mut self,
+        kernel: &mut impl NodeKernel,
+        mut setup: FastPathSetup,
+        now: Instant,
+    ) -> Result<(), String> {
+        self.limits.update(kernel, now);
+        if kernel.has_unread_limits() {
+            self.wake_at(self.limits.next_read);
+        }
+        self.limits.obstacle.clone().map_or(Ok(()), Err)?;
+        if self.failure.as_ref().is_none_or(|failure| now >= failure.at + failure.pause) {
+            if !kernel.is_guarded_by_programs() {
+                self.hold_back_new_pods(&mut setup, now);
+            }
+            let pause = self.failure.as_ref().map_or(FIRST_RETRY, |last| (last.pause * 2).min(LAST_RETRY));
+            let error = kernel.set_fast_path(Some(&setup)).err();
+            self.failure = error.map(|error| Failure { message: error_chain(&error), at: now, pause });
+        }
+        let Some(Failure { message, at, pause }) = &self.failure else { return Ok(()) };
+        let (message, retry_at) = (message.clone(), *at + *pause);
+        self.wake_at(retry_at);
+        Err(message)
+    }
+
+    /// Removes the links from `setup` that were added less than [`PLUGIN_TIME`] ago.
+    fn hold_back_new_pods(&mut self, setup: &mut FastPathSetup, now: Instant) {
+        let start = |link| match &self.pods {
+            Some(known) => known.get(link).copied().unwrap_or(now + PLUGIN_TIME),
+            None => now,
+        };
+        let pods: BTreeMap<IfName, Instant> =
+            setup.pods.iter().map(|link| (link.clone(), start(link))).collect();
+        for (link, start) in pods.iter().filter(|(_, start)| **start > now) {
+            setup.pods.remove(link);
+            self.wake_at(*start);
+        }
+        self.pods = Some(pods);
+    }
+
+    fn wake_at(&mut self, time: Instant) {
+        self.due = Some(self.due.map_or(time, |due| due.min(time)));
+    }
+
+    pub(super) fn status(&self) -> FastPathStatus {
+        let CacheUsage { hits, misses, bytes, entries, capacity } = self.usage;
+        FastPathStatus {
+            active: self.is_active(),
+            reason: self.reason.clone(),
+            hits,
+            misses,
+            bytes,
+            entries,
+            capacity,
+        }
+    }
+}
+
+impl LimitCheck {
+    /// Reads other programs' rules if they have changed, but not more often than their size allows.
+    fn update(&mut self, kernel: &mut impl NodeKernel, now: Instant) {
+        if !kernel.has_unread_limits() || now < self.next_read {
+            return;
+        }
+        let start = Instant::now();
+        let found = kernel.foreign_limit();
+        let mut pause = (start.elapsed() * RULES_SHARE).min(CHECK_INTERVAL);
+        if found.is_err() {
+            pause = pause.max(FIRST_RETRY);
+        }
+        self.next_read = now + pause;
+        self.obstacle = match found {
+            Ok(limit) => limit.map(|limit| limit.to_string()),
+            Err(error) => Some(format!("cannot check other programs' rules: {}", error_chain(&error))),
+        };
+    }
+}

@@ -1,0 +1,20 @@
+//! The links whose packets the flow cache may forward.
+
+use std::collections::BTreeSet;
+
+use tartan_model::IfName;
+
+/// The desired state of a node's fast path. A flow is cached only between two of these links.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FastPathSetup {
+    /// The host ends of pods' links.
+    pub pods: BTreeSet<IfName>,
+    /// The VXLAN devices.
+    pub tunnels: BTreeSet<IfName>,
+    /// The link to the other nodes.
+    pub uplink: Option<IfName>,
+    /// Other links that lead to BGP routers.
+    pub router_links: BTreeSet<IfName>,
+    /// True if the cache may decapsulate VXLAN packets at the uplink. False if any network is encrypted.
+    pub decapsulates: bool,
+}

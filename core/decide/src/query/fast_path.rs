@@ -1,0 +1,57 @@
+//! Decides which of this node's links use the flow cache.
+
+use std::net::IpAddr;
+
+use tartan_dataplane::FastPathSetup;
+use tartan_model::Path;
+use tartan_objects::network::{FastPath, Network, VxlanDriver};
+use tartan_paths::vxlan_device;
+use thiserror::Error;
+
+use crate::World;
+
+/// The reason why the cluster's configuration gives this node no fast path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum NoFastPath {
+    #[error("no network sets `fastPath: auto`")]
+    Off,
+    #[error("it needs connection tracking, which only `masquerade: true` or `policy: true` enables")]
+    Untracked,
+}
+
+/// Returns the links of the networks that set `fastPath: auto`.
+///
+/// # Errors
+/// Fails if no network asks for the fast path, or if none could use it.
+pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
+    let served = || world.networks.iter().filter(|it| world.networks.conflict(it, &world.local).is_none());
+    let networks: Vec<&Network> = served().filter(|it| it.fast_path == FastPath::Auto).collect();
+    if networks.is_empty() {
+        return Err(NoFastPath::Off);
+    }
+    // Connection tracking covers the whole node, whichever network enables it.
+    if !served().any(|it| it.policy || it.ranges().any(|range| it.masquerades(&range))) {
+        return Err(NoFastPath::Untracked);
+    }
+    let endpoints = world.workloads.endpoints().map(|attached| &attached.endpoint);
+    let pods = endpoints.filter(|pod| networks.iter().any(|network| network.name == pod.network));
+    let has_device =
+        |it: &&&Network| it.paths.contains(&Path::Vxlan) && it.vxlan.driver == VxlanDriver::Kernel;
+    let tunnels = networks.iter().filter(has_device).flat_map(|network| {
+        world.local.uplink_addresses().map(|local| vxlan_device(network.vxlan.vni, local.family()))
+    });
+    Ok(FastPathSetup {
+        pods: pods.map(|pod| pod.link.clone()).collect(),
+        tunnels: tunnels.collect(),
+        uplink: world.local.uplink().map(|uplink| uplink.name.clone()),
+        router_links: world.local.router_links().iter().map(|link| link.name.clone()).collect(),
+        decapsulates: !world.networks.is_encrypted(),
+    })
+}
+
+/// Returns true if an address belongs to a pod on this node whose network sets `fastPath: auto`.
+pub fn has_fast_path(world: &World, address: IpAddr) -> bool {
+    let pod = world.workloads.endpoints().find(|attached| attached.endpoint.addresses.contains(&address));
+    let network = pod.and_then(|pod| world.networks.get(&pod.endpoint.network));
+    network.is_some_and(|network| network.fast_path == FastPath::Auto)
+}

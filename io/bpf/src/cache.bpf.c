@@ -1,0 +1,109 @@
+// SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
+//
+// The programs of the flow cache: one for the ingress and one for the egress of each kind of link.
+// docs/decisions/0035-flow-cache-repeats-the-kernel.md explains the design.
+//
+// This file is compiled twice. With WITH_GUARD, `tartan_pod` also guards the link, which needs Linux 6.4.
+
+#include "learn.h"
+#ifdef WITH_GUARD
+#include "guard.h"
+#endif
+
+char LICENSE[] SEC("license") = "GPL";
+
+// Returns true if IPsec has decrypted the packet. Such a packet must not stand for unencrypted ones.
+always_inline int was_decrypted(struct __sk_buff *skb)
+{
+	return has_kernel_constant(enum skb_ext_id, SKB_EXT_SEC_PATH) &&
+	       kernel_field((const struct sk_buff *)skb, active_extensions) & 1 << kernel_constant(enum skb_ext_id, SKB_EXT_SEC_PATH);
+}
+
+// Forwards a frame if its flow is cached. Otherwise returns TC_ACT_UNSPEC, which leaves the frame to the kernel.
+noinline int at_ingress(struct __sk_buff *skb, const enum link_kind kind)
+{
+	struct packet packet = {};
+	struct action action;
+	__u32 arrival = skb->tc_index;
+	skb->tc_index = 0;
+	pull_headers(skb, 0);
+	if (!parse(skb, 0, &packet))
+		return TC_ACT_UNSPEC;
+	if (find_action(skb, &packet, NULL, &action))
+		return action.delivery == ENCAPSULATED ? encapsulate(skb, &packet, &action) : deliver(skb, &packet, &action, 0);
+	if (kind != UPLINK || !was_decrypted(skb))
+		observe(skb, &packet, kind, arrival);
+	return TC_ACT_UNSPEC;
+}
+
+// Delivers a VXLAN packet to its pod, if the kernel has accepted the same flow in the same outer headers.
+noinline int from_vxlan(struct __sk_buff *skb)
+{
+	struct packet packet = {};
+	struct action action;
+	struct sender sender;
+	pull_headers(skb, VXLAN_OVERHEAD);
+	const struct vxlan_headers *outer = vxlan_headers_of(skb);
+	if (!outer || sum_of_header(&outer->ip) != 0xffff || be16(outer->ip.tot_len) != skb->len - ETH_SIZE)
+		return TC_ACT_UNSPEC;
+	__u8 ecn = outer->ip.tos & ECN;
+	read_sender(outer, &sender);
+	if (!parse(skb, VXLAN_OVERHEAD, &packet) || packet.control)
+		return TC_ACT_UNSPEC;
+	// The VXLAN device handles the unusual combinations of RFC 6040, section 4.2.
+	if (ecn == CE ? packet.ecn == NOT_ECT : ecn == ECT_1 && packet.ecn != ECT_1)
+		return TC_ACT_UNSPEC;
+	if (!find_action(skb, &packet, &sender, &action) || !decapsulate(skb, &packet.signature.tuple))
+		return TC_ACT_UNSPEC;
+	return deliver(skb, &packet, &action, ecn == CE);
+}
+
+// An entry has the link and the MAC and IP addresses of a packet that the guards accepted, so the cache can run before them.
+SEC("tc") int tartan_pod(struct __sk_buff *skb)
+{
+	int verdict = at_ingress(skb, POD_LINK);
+#ifdef WITH_GUARD
+	if (verdict == TC_ACT_UNSPEC)
+		return guard_pod(skb);
+#endif
+	return verdict;
+}
+
+SEC("tc") int tartan_tunnel(struct __sk_buff *skb)
+{
+	return at_ingress(skb, TUNNEL_LINK);
+}
+
+SEC("tc") int tartan_uplink(struct __sk_buff *skb)
+{
+	skb->tc_index = 0;
+	if (skb->pkt_type != PACKET_HOST)
+		return TC_ACT_UNSPEC;
+	pull_headers(skb, 0);
+	if (!vxlan_headers_of(skb))
+		return at_ingress(skb, UPLINK);
+	if (skb->ifindex != settings.decapsulating_link)
+		return TC_ACT_UNSPEC;
+	int verdict = from_vxlan(skb);
+	if (verdict == TC_ACT_UNSPEC && !was_decrypted(skb))
+		skb->tc_index = plain_vxlan_mark(settings.generation);
+	return verdict;
+}
+
+SEC("tc") int tartan_to_pod(struct __sk_buff *skb)
+{
+	at_egress(skb, POD_LINK);
+	return TC_ACT_UNSPEC;
+}
+
+SEC("tc") int tartan_to_tun(struct __sk_buff *skb)
+{
+	at_egress(skb, TUNNEL_LINK);
+	return TC_ACT_UNSPEC;
+}
+
+SEC("tc") int tartan_to_up(struct __sk_buff *skb)
+{
+	at_egress(skb, UPLINK);
+	return TC_ACT_UNSPEC;
+}

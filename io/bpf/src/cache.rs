@@ -1,0 +1,182 @@
+//! Loads the flow cache (cache.bpf.c), invalidates it, and reads its counters. The programs fill the cache themselves.
+
+use std::hash::{BuildHasher, RandomState};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use libbpf_rs::{MapCore, MapFlags, MapHandle, ObjectBuilder};
+use nix::time::{ClockId, clock_gettime};
+
+use crate::maps::handle_of;
+use crate::{BpfError, Classifier, Guards, Hook, log_libbpf, pod_link, to};
+
+static ALONE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/cache.bpf.o"));
+static WITH_GUARD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guarded_cache.bpf.o"));
+
+/// The key of a map with one element.
+const ONLY_KEY: [u8; 4] = [0; 4];
+/// The unit and the length of a lease in the cache's index (flows.h).
+const TICK_SHIFT: u32 = 20;
+const LEASE_TICKS: u32 = 1_000_000_000 >> TICK_SHIFT;
+/// The step between generations. It changes all bytes, so that a partly written number is no recent generation.
+const GENERATION_STEP: u32 = 0x9e37_79b1;
+
+/// The kinds of link, each of which has its own two programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkRole {
+    /// The host end of a pod's veth pair.
+    Pod,
+    /// A VXLAN device.
+    Tunnel,
+    /// A link to other nodes or routers.
+    Uplink,
+}
+
+/// The parameters of the programs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CacheOptions {
+    /// The conntrack timeout of established TCP connections.
+    pub established_timeout: Duration,
+    /// The index of the link on which the cache may decapsulate VXLAN packets.
+    pub decapsulating_link: Option<u32>,
+}
+
+/// The counters of a flow cache since it was loaded.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CacheUsage {
+    /// The number of packets that the cache forwarded.
+    pub hits: u64,
+    /// The number of TCP and UDP packets that the kernel forwarded between links with the cache.
+    pub misses: u64,
+    /// The number of IP bytes that the cache forwarded.
+    pub bytes: u64,
+    /// The number of entries with a running lease.
+    pub entries: u64,
+    /// The maximum number of entries.
+    pub capacity: u64,
+}
+
+/// The loaded programs of the flow cache. Attached programs keep working after this is dropped.
+#[derive(Debug)]
+pub struct FlowCache {
+    /// The programs for ingress and egress, for each role.
+    pod: [Classifier; 2],
+    tunnel: [Classifier; 2],
+    uplink: [Classifier; 2],
+    settings: MapHandle,
+    hints: MapHandle,
+    observations: MapHandle,
+    options: CacheOptions,
+    generation: u32,
+    seed: u32,
+}
+
+impl FlowCache {
+    /// Loads the programs with an empty cache, which is disabled until [`FlowCache::configure`]. With `guards`, the program
+    /// for a pod's ingress is also its guard, and shares their maps.
+    ///
+    /// # Errors
+    /// Fails before Linux 6.0, without BTF or conntrack, and without the capabilities for BPF.
+    pub fn load(guards: Option<&mut Guards>) -> Result<FlowCache, BpfError> {
+        log_libbpf();
+        let bytes = if guards.is_some() { WITH_GUARD } else { ALONE };
+        let mut object = to("read the compiled programs", ObjectBuilder::default().open_memory(bytes))?;
+        for mut map in object.maps_mut() {
+            if let Some(shared) = guards.as_ref().and_then(|guards| guards.maps.named(map.name())) {
+                to("share a BPF map", map.reuse_fd(shared.as_fd()))?;
+            }
+        }
+        let object = to("load the BPF programs", object.load())?;
+        let pair = |ingress, egress| {
+            Ok::<_, BpfError>([Classifier::of(&object, ingress)?, Classifier::of(&object, egress)?])
+        };
+        let cache = FlowCache {
+            pod: pair(pod_link::PROGRAM, "tartan_to_pod")?,
+            tunnel: pair("tartan_tunnel", "tartan_to_tun")?,
+            uplink: pair("tartan_uplink", "tartan_to_up")?,
+            settings: handle_of(&object, ".data.settings")?,
+            hints: handle_of(&object, "hints")?,
+            observations: handle_of(&object, "observations")?,
+            options: CacheOptions::default(),
+            generation: 0,
+            seed: RandomState::new().hash_one(()) as u32,
+        };
+        if let Some(guards) = guards {
+            guards.cached_pod_program = Some(cache.program(LinkRole::Pod, Hook::Ingress).id());
+        }
+        Ok(cache)
+    }
+
+    /// Returns the program for one hook of a link.
+    pub fn program(&self, role: LinkRole, hook: Hook) -> &Classifier {
+        let [ingress, egress] = match role {
+            LinkRole::Pod => &self.pod,
+            LinkRole::Tunnel => &self.tunnel,
+            LinkRole::Uplink => &self.uplink,
+        };
+        if hook == Hook::Ingress { ingress } else { egress }
+    }
+
+    /// Enables the cache with these options. Invalidates it if they have changed.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses the write.
+    pub fn configure(&mut self, options: CacheOptions) -> Result<(), BpfError> {
+        if self.generation != 0 && options == self.options {
+            return Ok(());
+        }
+        self.options = options;
+        self.invalidate()
+    }
+
+    /// Invalidates all entries at once. The next packet of each flow takes the kernel's path.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses the write.
+    pub fn invalidate(&mut self) -> Result<(), BpfError> {
+        self.write_settings(self.generation.wrapping_add(GENERATION_STEP).max(1))
+    }
+
+    /// Invalidates all entries, and stops the programs from adding new ones.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses the write.
+    pub fn disable(mut self) -> Result<(), BpfError> {
+        self.write_settings(0)
+    }
+
+    /// Writes `settings` of flows.h.
+    fn write_settings(&mut self, generation: u32) -> Result<(), BpfError> {
+        self.generation = generation;
+        let timeout = i32::try_from(self.options.established_timeout.as_millis()).unwrap_or(i32::MAX);
+        let words =
+            [generation, timeout.cast_unsigned(), self.options.decapsulating_link.unwrap_or(0), self.seed];
+        let written =
+            self.settings.update(&ONLY_KEY, words.map(u32::to_ne_bytes).as_flattened(), MapFlags::ANY);
+        to("write the flow cache's settings", written)
+    }
+
+    /// Reads the counters.
+    ///
+    /// # Errors
+    /// Fails if the maps cannot be read.
+    #[expect(clippy::disallowed_methods, reason = "this clock does not jump")]
+    pub fn usage(&self) -> Result<CacheUsage, BpfError> {
+        let action = "read the flow cache's counters";
+        let processors =
+            to(action, self.observations.lookup_percpu(&ONLY_KEY, MapFlags::ANY))?.unwrap_or_default();
+        let sum = |field: usize| {
+            let counters = processors.iter().filter_map(|bytes| bytes.as_chunks().0.get(field).copied());
+            counters.map(u64::from_ne_bytes).sum()
+        };
+        let index = to(action, self.hints.lookup(&ONLY_KEY, MapFlags::ANY))?.unwrap_or_default();
+        let now = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE).map(Duration::from).unwrap_or_default();
+        let now = (now.as_nanos() >> TICK_SHIFT) as u32;
+        let hints = index.as_chunks::<8>().0;
+        let is_leased = |[_, _, _, _, expires @ ..]: &&[u8; 8]| {
+            (1..=LEASE_TICKS).contains(&u32::from_ne_bytes(*expires).wrapping_sub(now))
+        };
+        let entries = hints.iter().filter(is_leased).count() as u64;
+        Ok(CacheUsage { hits: sum(0), misses: sum(1), bytes: sum(2), entries, capacity: hints.len() as u64 })
+    }
+}

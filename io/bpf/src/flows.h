@@ -1,0 +1,220 @@
+// SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
+//
+// The flow cache's table: an array of buckets with four entries each.
+//
+// A small index tells which entry probably belongs to a flow. It is read and written without locks, and is only a hint. An entry
+// is read and written as a whole under its spin lock, which orders memory on every architecture. A reader therefore never sees
+// parts of two flows, although entries are reused at once.
+
+#pragma once
+
+#include "packet.h"
+
+// Written by the agent (`Settings` in cache.rs).
+struct {
+	__u32 generation; // changes after each change of the node's network; 0 disables the cache
+	__u32 established_ms; // nf_conntrack_tcp_timeout_established
+	__u32 decapsulating_link; // the uplink's index, or 0 if only VXLAN devices may decapsulate
+	__u32 seed;
+} volatile settings SEC(".data.settings") = { 0 };
+
+enum { WAYS = 4, BUCKETS = 8192, ENTRIES = WAYS * BUCKETS, NO_SLOT = ENTRIES };
+
+// The lifetime of an entry. The index counts time in ticks of 2^20 ns.
+enum { LEASE_NS = 1000000000, TICK_SHIFT = 20, LEASE_TICKS = LEASE_NS >> TICK_SHIFT };
+
+enum delivery {
+	INTO_POD, // directly into the pod's namespace
+	THROUGH_LINK, // through the link's qdisc and driver
+	ENCAPSULATED, // with the recorded VXLAN headers, through the uplink
+};
+
+// The outer headers of the unencrypted VXLAN packets in which a flow arrives. All zero for other flows.
+struct sender {
+	__u32 source, destination, vni;
+	__u16 port, is_set;
+} __attribute__((aligned(8)));
+
+// What the kernel did to a packet of the flow.
+struct action {
+	struct tuple tuple; // after NAT
+	__u64 first_learned, last_learned; // times of datagrams into a pod, until the flow has paused; otherwise 0
+	struct macs macs;
+	__u32 link, uplink;
+	__u32 mark, priority;
+	__u16 address_change; // the checksum of the new addresses minus that of the old ones
+	__u16 next_id; // of the outer IP header
+	__u8 delivery, hops, is_translated;
+	__u8 padding[3];
+	struct ethhdr outer_eth;
+	struct vxlan_headers outer;
+};
+
+struct flow {
+	__u64 expires;
+	__u32 generation;
+	__u32 from; // the link on which the packets arrive
+	struct signature signature;
+	struct sender sender;
+	__u32 max_size; // the size of the recorded packet, so that the cache needs to know no MTU
+	struct action action;
+};
+
+struct entry {
+	struct bpf_spin_lock lock;
+	struct flow flow;
+};
+
+_Static_assert(sizeof(struct entry) <= 256, "the table must stay below 10 MB");
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, ENTRIES);
+	__type(key, __u32);
+	__type(value, struct entry);
+} entries SEC(".maps");
+
+// A hint without a running lease records that the flow has been seen. Other flows may take its place.
+struct hint {
+	__u32 tag;
+	__u32 expires; // in ticks
+};
+
+// One element, so that the agent counts the entries in use with one system call.
+struct index {
+	struct hint buckets[BUCKETS][WAYS];
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct index);
+} hints SEC(".maps");
+
+// The place of a flow in the table.
+struct place {
+	struct hint *bucket;
+	__u32 first_slot, tag;
+};
+
+always_inline int locate(const struct tuple *tuple, struct place *place)
+{
+	const __u64 *words = (const void *)tuple;
+	__u64 hash = settings.seed;
+#pragma unroll
+	for (__u32 i = 0; i < sizeof(*tuple) / 8; i++) {
+		hash = (hash ^ words[i]) * 0x9e3779b97f4a7c15ULL;
+		hash ^= hash >> 32;
+	}
+	hash *= 0x9e3779b97f4a7c15ULL;
+	__u32 zero = 0, bucket = (hash >> 51) % BUCKETS;
+	struct index *index = bpf_map_lookup_elem(&hints, &zero);
+	if (!index)
+		return 0;
+	place->bucket = index->buckets[bucket];
+	place->first_slot = bucket * WAYS;
+	place->tag = (__u32)(hash >> 19) | 1;
+	return 1;
+}
+
+// Returns the slot whose hint has the flow's tag, or NO_SLOT.
+always_inline __u32 find_slot(const struct place *place)
+{
+	__u32 slot = NO_SLOT;
+#pragma unroll
+	for (int way = 0; way < WAYS; way++)
+		if (place->bucket[way].tag == place->tag)
+			slot = place->first_slot + way;
+	return slot;
+}
+
+always_inline struct hint *hint_of(const struct place *place, __u32 slot)
+{
+	// Without the barrier, clang may drop the mask that the verifier needs.
+	asm volatile("" : "+r"(slot));
+	return &place->bucket[slot & (WAYS - 1)];
+}
+
+// Returns the number of ticks since a lease began. The lease is running if that is less than LEASE_TICKS.
+always_inline __u32 age_of(const struct hint *hint, __u64 now)
+{
+	return (__u32)(now >> TICK_SHIFT) + LEASE_TICKS - hint->expires;
+}
+
+// Returns the flow's slot, or takes the oldest slot without a running lease. Returns NO_SLOT if the bucket is full.
+always_inline __u32 claim_slot(const struct place *place, __u64 now)
+{
+	__u32 slot = find_slot(place), oldest = LEASE_TICKS;
+	if (slot != NO_SLOT)
+		return slot;
+#pragma unroll
+	for (int way = 0; way < WAYS; way++) {
+		__u32 age = age_of(&place->bucket[way], now);
+		if (age >= oldest) {
+			oldest = age;
+			slot = place->first_slot + way;
+		}
+	}
+	return slot;
+}
+
+// Sends the next packet of a flow through the kernel.
+always_inline void expire(const struct place *place, __u32 slot)
+{
+	struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
+	if (!entry)
+		return;
+	struct hint *hint = hint_of(place, slot);
+	__u64 now = bpf_ktime_get_coarse_ns();
+	// An entry without a running lease has expired already, and its memory is probably not in the processor's cache.
+	if (age_of(hint, now) >= LEASE_TICKS)
+		return;
+	hint->expires = now >> TICK_SHIFT;
+	bpf_spin_lock(&entry->lock);
+	entry->flow.expires = 0;
+	bpf_spin_unlock(&entry->lock);
+}
+
+always_inline void store(__u32 slot, const struct flow *flow)
+{
+	struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
+	if (!entry)
+		return;
+	bpf_spin_lock(&entry->lock);
+	entry->flow = *flow;
+	bpf_spin_unlock(&entry->lock);
+}
+
+// The values of `skb->tc_index`, which links the programs that one packet passes. The address of its sk_buff may change.
+enum {
+	CACHED = 1, // the cache has forwarded the packet
+	OBSERVED = 0x4000, // the packet belongs to an `observation`; the lower bits are its number
+	PLAIN_VXLAN = 0x8000, // the packet arrived unencrypted on the uplink; the lower bits are those of the generation
+};
+
+enum progress { FINISHED, AWAITS_EGRESS, LEARNED };
+
+// The state of one processor. The kernel forwards a packet in one call, so each processor observes one packet at a time.
+struct observation {
+	__u64 hits, misses, bytes; // read by the agent
+	__u32 count;
+	__u16 number;
+	__u8 progress;
+	__u8 is_from_uplink, is_to_tunnel;
+	__u32 slot;
+	struct flow flow;
+};
+
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct observation);
+} observations SEC(".maps");
+
+always_inline struct observation *this_processor(void)
+{
+	__u32 zero = 0;
+	return bpf_map_lookup_elem(&observations, &zero);
+}

@@ -1,0 +1,190 @@
+// SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
+//
+// Forwards a packet of a cached flow, by repeating what the kernel did to an earlier packet.
+
+#pragma once
+
+#include "flows.h"
+
+// A datagram that the kernel delivers to a pod waits in queues, and a cached one would overtake it. A UDP flow therefore
+// moves to the cache only in a pause, or after MAX_WAIT_NS.
+enum { PAUSE_NS = 100000, MAX_WAIT_NS = 10000000 };
+
+// Copies the action for a packet, and returns false if the cache has none. `sender` is set for a packet that is still
+// encapsulated.
+always_inline int find_action(struct __sk_buff *skb, const struct packet *packet, const struct sender *sender,
+			      struct action *action)
+{
+	struct place place;
+	if (!locate(&packet->signature.tuple, &place))
+		return 0;
+	__u32 slot = find_slot(&place);
+	if (slot == NO_SLOT)
+		return 0;
+	// Conntrack must see all packets that open or close a connection.
+	if (packet->control) {
+		expire(&place, slot);
+		return 0;
+	}
+	__u64 now = bpf_ktime_get_coarse_ns();
+	struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
+	if (!entry || age_of(hint_of(&place, slot), now) >= LEASE_TICKS)
+		return 0;
+	struct flow *flow = &entry->flow;
+	__u32 from = skb->ifindex, segments = skb->gso_segs;
+	bpf_spin_lock(&entry->lock);
+	if (flow->generation != settings.generation || now >= flow->expires || packet->size > flow->max_size ||
+	    !are_equal(&flow->signature, &packet->signature) ||
+	    !(sender ? are_equal(&flow->sender, sender) && flow->action.delivery == INTO_POD : flow->from == from)) {
+		bpf_spin_unlock(&entry->lock);
+		return 0;
+	}
+	*action = flow->action;
+	flow->action.next_id += segments ?: 1;
+	bpf_spin_unlock(&entry->lock);
+	if (action->last_learned) {
+		now = bpf_ktime_get_ns();
+		if (now - action->last_learned < PAUSE_NS && now - action->first_learned < MAX_WAIT_NS)
+			return 0;
+		// If another flow has taken the entry meanwhile, it only skips its own pause.
+		flow->action.last_learned = 0;
+	}
+	return 1;
+}
+
+always_inline int rewrite_ipv4(struct __sk_buff *skb, const __u32 l3, const struct action *action, int is_congested)
+{
+	void *data = linear(skb, l3 + IPV4_SIZE + 4);
+	if (!data)
+		return 0;
+	struct iphdr *ip = data + l3;
+	const __u16 *words = (const void *)ip;
+	// An incremental update (RFC 1624) keeps a wrong checksum wrong.
+	__u32 sum = (__u16)~ip->check + (__u16)~words[0] + (__u16)~words[4];
+	ip->ttl -= action->hops;
+	if (is_congested)
+		ip->tos |= CE;
+	sum += words[0] + words[4];
+	if (action->is_translated) {
+		ip->saddr = action->tuple.source[0];
+		ip->daddr = action->tuple.destination[0];
+		*(__u32 *)(ip + 1) = *(const __u32 *)&action->tuple.source_port;
+		sum += action->address_change;
+	}
+	ip->check = ~fold(sum);
+	return 1;
+}
+
+always_inline int rewrite_ipv6(struct __sk_buff *skb, const __u32 l3, const struct action *action, int is_congested)
+{
+	void *data = linear(skb, l3 + IPV6_SIZE + 4);
+	if (!data)
+		return 0;
+	struct ipv6hdr *ip = data + l3;
+	const __u16 *words = (const void *)ip;
+	__u32 change = (__u16)~words[0] + (__u16)~words[3];
+	ip->hop_limit -= action->hops;
+	if (is_congested)
+		ip->version_class_flow |= be32(CE << 20);
+	change += words[0] + words[3];
+	if (action->is_translated) {
+		__builtin_memcpy(&ip->saddr, action->tuple.source, 32);
+		*(__u32 *)(ip + 1) = *(const __u32 *)&action->tuple.source_port;
+		change += action->address_change;
+	}
+	// IPv6 has no header checksum that cancels these changes in the sum from a network card (CHECKSUM_COMPLETE).
+	bpf_csum_update(skb, change);
+	return 1;
+}
+
+// Applies forwarding and NAT to the frame at offset `at`.
+always_inline int rewrite(struct __sk_buff *skb, const __u32 at, const struct packet *packet, const struct action *action,
+			  int is_congested)
+{
+	const struct tuple *old = &packet->signature.tuple;
+	const __u32 l3 = at + ETH_SIZE;
+	void *data = linear(skb, l3);
+	if (!data)
+		return 0;
+	*(struct macs *)(data + at) = action->macs;
+	((struct ethhdr *)(data + at))->h_proto = old->is_ipv6 ? be16(ETH_P_IPV6) : be16(ETH_P_IP);
+	if (!(old->is_ipv6 ? rewrite_ipv6(skb, l3, action, is_congested) : rewrite_ipv4(skb, l3, action, is_congested)))
+		return 0;
+	if (!action->is_translated)
+		return 1;
+	__u32 check = l3 + (old->is_ipv6 ? IPV6_SIZE : IPV4_SIZE) + (old->protocol == UDP ? 6 : 16);
+	__u32 flags = old->protocol == UDP ? BPF_F_MARK_MANGLED_0 : 0;
+	__u32 old_ports = *(const __u32 *)&old->source_port, new_ports = *(const __u32 *)&action->tuple.source_port;
+	return !bpf_l4_csum_replace(skb, check, 0, action->address_change, flags | BPF_F_PSEUDO_HDR) &&
+	       !bpf_l4_csum_replace(skb, check, old_ports, new_ports, flags | sizeof(old_ports));
+}
+
+always_inline void count_hit(__u32 bytes)
+{
+	struct observation *counters = this_processor();
+	if (counters) {
+		counters->hits++;
+		counters->bytes += bytes;
+	}
+}
+
+always_inline int send_through(struct __sk_buff *skb, const struct action *action, __u32 link)
+{
+	skb->mark = action->mark;
+	skb->priority = action->priority;
+	skb->tc_index = CACHED;
+	return bpf_redirect(link, 0);
+}
+
+// Forwards a frame without adding VXLAN headers.
+noinline int deliver(struct __sk_buff *skb, const struct packet *packet, const struct action *action, int is_congested)
+{
+	if (!rewrite(skb, 0, packet, action, is_congested))
+		return TC_ACT_SHOT;
+	count_hit(skb->len - ETH_SIZE);
+	if (action->delivery != INTO_POD)
+		return send_through(skb, action, action->link);
+	// A bridge port receives frames as PACKET_OTHERHOST.
+	if (skb->pkt_type != PACKET_HOST)
+		bpf_skb_change_type(skb, PACKET_HOST);
+	return bpf_redirect_peer(action->link, 0);
+}
+
+noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, const struct action *action)
+{
+	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 |
+			    BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETH_SIZE);
+	__u32 inner_size = skb->len - ETH_SIZE, size = inner_size + VXLAN_OVERHEAD;
+	// The helper refuses a packet that the pod has encapsulated itself. The VXLAN device accepts it.
+	if (size > 0xffff || bpf_skb_adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
+		return deliver(skb, packet, action, 0);
+	struct ethhdr *eth;
+	if (!rewrite(skb, VXLAN_OVERHEAD, packet, action, 0) || !(eth = linear(skb, VXLAN_OVERHEAD)))
+		return TC_ACT_SHOT;
+	struct vxlan_headers *outer = (void *)(eth + 1);
+	*eth = action->outer_eth;
+	*outer = action->outer;
+	// RFC 6040, section 4.1, as Linux implements it (include/net/inet_ecn.h, `INET_ECN_encapsulate`).
+	outer->ip.tos |= packet->ecn == CE ? ECT_0 : packet->ecn;
+	outer->ip.tot_len = be16(size);
+	outer->ip.id = be16(action->next_id);
+	outer->ip.check = ~sum_of_header(&outer->ip);
+	outer->length = be16(size - IPV4_SIZE);
+	count_hit(inner_size);
+	return send_through(skb, action, action->uplink);
+}
+
+// Removes the VXLAN headers. Returns false if this kernel cannot do that for the packet, which is then unchanged.
+always_inline int decapsulate(struct __sk_buff *skb, const struct tuple *inner)
+{
+	// Before Linux 6.3, the helper rejects the flag for IPv6.
+	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET | (inner->is_ipv6 ? BPF_F_ADJ_ROOM_DECAP_L3_IPV6 : 0);
+	if (bpf_skb_adjust_room(skb, -VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags | BPF_F_ADJ_ROOM_DECAP_L4_UDP)) {
+		// Without that flag, merged packets stay marked as tunnel packets, and the pod cannot split merged datagrams.
+		if ((skb->gso_size && inner->protocol == UDP) || bpf_skb_adjust_room(skb, -VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
+			return 0;
+	}
+	// The first checksum that the network card has verified is the outer one.
+	bpf_csum_level(skb, BPF_CSUM_LEVEL_DEC);
+	return 1;
+}

@@ -1,0 +1,261 @@
+//! Keeps the flow cache attached to the links of a [`FastPathSetup`], and invalidates it when the node's network changes.
+
+mod hooks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::os::fd::BorrowedFd;
+use std::time::Duration;
+
+use tartan_bpf::{BpfError, CacheOptions, CacheUsage, FlowCache, Guards, LinkRole};
+use tartan_dataplane::{FastPathSetup, LinkKind, Sysctl, SysctlKey};
+use tartan_model::IfName;
+use thiserror::Error;
+
+pub(crate) use hooks::LinkHooks;
+
+use crate::marks::is_pod_link_name;
+use crate::read::Links;
+use crate::sysctl::Settings;
+use crate::{KernelError, Refused, Rtnl, tc};
+use hooks::Attached;
+
+/// The reason why the flow cache cannot run on this node.
+#[derive(Debug, Error)]
+pub enum FastPathError {
+    #[error("this kernel cannot load the flow cache, which needs Linux 6.1 with BTF and connection tracking")]
+    Unsupported(#[source] Option<BpfError>),
+    #[error("the uplink {0} is not an Ethernet interface")]
+    NoEthernet(IfName),
+    /// A bridge tracks its packets before the cache sees them.
+    #[error("the uplink {0} is a bridge")]
+    Bridge(IfName),
+    #[error("another program has added the qdisc `ingress` to {0}; use the qdisc `clsact` instead")]
+    IngressQdisc(IfName),
+    #[error("{0} has another program's tc filter or qdisc `ingress`, which cached packets would bypass")]
+    TunnelFilter(IfName),
+    #[error("cannot attach the flow cache to {0}")]
+    Attach(IfName, #[source] KernelError),
+    #[error("cannot access the sysctl {0}")]
+    Sysctl(String, #[source] Refused),
+    #[error("the nftables rules that replace the BPF guards are not in place yet")]
+    GuardsChanging,
+    #[error(transparent)]
+    Programs(#[from] BpfError),
+}
+
+/// The parts of a [`crate::Kernel`] that the fast path uses.
+pub(crate) struct Node<'a> {
+    pub(crate) rtnl: &'a mut Rtnl,
+    pub(crate) links: &'a Links,
+    pub(crate) settings: &'a Settings,
+    pub(crate) netns: Option<BorrowedFd<'a>>,
+    /// The BPF guards, or `None` if nftables guards the pods.
+    pub(crate) guards: Option<&'a mut Guards>,
+    /// True while a previous agent's BPF guards protect the pods.
+    pub(crate) has_former_guards: bool,
+}
+
+/// The flow cache of a node.
+#[derive(Debug, Default)]
+pub(crate) struct FastPath {
+    cache: Option<FlowCache>,
+    /// True if the cache's program for pods contains the guard.
+    has_guard: bool,
+    /// The links that the cache was attached to, or that refused it.
+    links: BTreeMap<u32, LinkRole>,
+    /// Links that are new or deleted, or whose classifiers may have changed.
+    changed: BTreeSet<u32>,
+    /// True once the programs of previous agents have been replaced or removed.
+    has_taken_over: bool,
+}
+
+impl FastPath {
+    /// Invalidates all entries. Call this after every change of rules, routes, links or neighbors.
+    pub(crate) fn invalidate(&mut self) {
+        if let Some(Err(error)) = self.cache.as_mut().map(FlowCache::invalidate) {
+            tracing::error!("{error}; cached flows follow the last change only after one second");
+        }
+    }
+
+    /// Records links that the next [`FastPath::apply`] must check.
+    pub(crate) fn note_links(&mut self, links: impl IntoIterator<Item = u32>) {
+        if self.cache.is_some() {
+            self.changed.extend(links);
+        }
+    }
+
+    /// Records that notifications were lost.
+    pub(crate) fn note_all_links(&mut self) {
+        self.changed.extend(self.links.keys());
+    }
+
+    pub(crate) fn has_changed_links(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    pub(crate) fn usage(&self) -> Result<CacheUsage, BpfError> {
+        self.cache.as_ref().map_or(Ok(CacheUsage::default()), FlowCache::usage)
+    }
+
+    /// Attaches the cache to the links of `setup`, and removes it from all others. After an error, no link has it.
+    pub(crate) fn apply(
+        &mut self,
+        node: &mut Node<'_>,
+        setup: Option<&FastPathSetup>,
+    ) -> Result<(), FastPathError> {
+        if self.cache.is_some() && self.has_guard != node.guards.is_some() {
+            self.remove(node);
+        }
+        let outcome = setup.map_or(Ok(()), |setup| self.enable(node, setup));
+        if setup.is_none() || outcome.is_err() {
+            self.remove(node);
+        }
+        outcome
+    }
+
+    fn enable(&mut self, node: &mut Node<'_>, setup: &FastPathSetup) -> Result<(), FastPathError> {
+        if node.has_former_guards {
+            return Err(FastPathError::GuardsChanging);
+        }
+        let wanted = node.roles(setup)?;
+        self.release_links(node, &wanted);
+        let cache = match &mut self.cache {
+            Some(cache) => cache,
+            none => {
+                self.has_guard = node.guards.is_some();
+                let loaded = FlowCache::load(node.guards.as_deref_mut());
+                none.insert(loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?)
+            }
+        };
+        let changed = mem::take(&mut self.changed);
+        for (&link, &role) in &wanted {
+            if self.links.insert(link, role) != Some(role) || changed.contains(&link) {
+                node.attach(cache, link, role)?;
+            }
+        }
+        let uplink = setup.uplink.as_ref().filter(|_| setup.decapsulates);
+        let decapsulating_link =
+            uplink.and_then(|uplink| node.links.indexes().find(|(name, _)| *name == uplink));
+        let established_timeout = node.prepare_conntrack()?;
+        let decapsulating_link = decapsulating_link.map(|(_, index)| index);
+        Ok(cache.configure(CacheOptions { established_timeout, decapsulating_link })?)
+    }
+
+    /// The conntrack settings stay, because the connections that the cache has forwarded depend on them.
+    fn remove(&mut self, node: &mut Node<'_>) {
+        if let Some(Err(error)) = self.cache.take().map(FlowCache::disable) {
+            tracing::warn!("{error}");
+        }
+        self.changed.clear();
+        self.release_links(node, &BTreeMap::new());
+    }
+
+    /// Removes the programs of this and of previous agents from the links that are not wanted.
+    fn release_links(&mut self, node: &mut Node<'_>, wanted: &BTreeMap<u32, LinkRole>) {
+        let mut unwanted: BTreeSet<u32> = self.links.keys().copied().collect();
+        if !self.has_taken_over {
+            match tc::links_with_clsact(node.rtnl) {
+                Ok(links) => {
+                    unwanted.extend(links);
+                    // Links that are wanted now get new programs, unless an error leads to a second call.
+                    self.has_taken_over = wanted.is_empty() || self.cache.is_some();
+                }
+                Err(error) => tracing::warn!("cannot look for the flow cache of a previous agent: {error}"),
+            }
+        }
+        unwanted.retain(|link| !wanted.contains_key(link));
+        for link in unwanted {
+            self.links.remove(&link);
+            node.detach(link);
+        }
+    }
+}
+
+impl Node<'_> {
+    /// Returns the links of a setup that exist, by index.
+    fn roles(&self, setup: &FastPathSetup) -> Result<BTreeMap<u32, LinkRole>, FastPathError> {
+        let mut roles = BTreeMap::new();
+        for (name, index) in self.links.indexes() {
+            let is_ours = self.links.ours(index).is_some();
+            if is_ours && setup.pods.contains(name) {
+                roles.insert(index, LinkRole::Pod);
+            } else if is_ours && setup.tunnels.contains(name) {
+                roles.insert(index, LinkRole::Tunnel);
+            } else if setup.uplink.as_ref() == Some(name) || setup.router_links.contains(name) {
+                match self.links.summary(index) {
+                    Some(link) if link.mac.is_none() => return Err(FastPathError::NoEthernet(name.clone())),
+                    Some(link) if link.kind == Some(LinkKind::Bridge) => {
+                        return Err(FastPathError::Bridge(name.clone()));
+                    }
+                    _ => roles.insert(index, LinkRole::Uplink),
+                };
+            }
+        }
+        Ok(roles)
+    }
+
+    /// Attaches the cache to a link. A pod's link that cannot have it only loses its speed, so that is no error.
+    fn attach(&mut self, cache: &FlowCache, link: u32, role: LinkRole) -> Result<(), FastPathError> {
+        let Some(name) = self.links.name(link).cloned() else { return Ok(()) };
+        match self.hooks(link).attach(cache, role) {
+            Ok(Attached::Yes) => return Ok(()),
+            Ok(Attached::Occupied) if role == LinkRole::Tunnel => {
+                return Err(FastPathError::TunnelFilter(name));
+            }
+            Ok(Attached::Occupied) if role == LinkRole::Uplink => {
+                return Err(FastPathError::IngressQdisc(name));
+            }
+            Ok(Attached::Occupied) => {
+                tracing::info!(
+                    "{name} does not use the fast path, because of its existing tc filters or qdisc"
+                );
+            }
+            Err(_) if self.is_gone(link) => return Ok(()),
+            Err(error) if role != LinkRole::Pod => return Err(FastPathError::Attach(name, error)),
+            Err(error) => tracing::warn!("{name} does not use the fast path: {error}"),
+        }
+        self.detach(link);
+        Ok(())
+    }
+
+    fn detach(&mut self, link: u32) {
+        // A pod's link keeps a previous agent's program until nftables guards it.
+        if self.links.name(link).is_none() || self.has_former_guards && self.is_pod_link(link) {
+            return;
+        }
+        if let Err(error) = self.hooks(link).detach()
+            && !self.is_gone(link)
+        {
+            tracing::warn!("cannot remove the flow cache from interface {link}: {error}");
+        }
+    }
+
+    fn hooks(&mut self, link: u32) -> LinkHooks<'_> {
+        let guards = self.guards.as_deref().filter(|_| self.is_pod_link(link));
+        LinkHooks { rtnl: self.rtnl, link, guards }
+    }
+
+    fn is_pod_link(&self, link: u32) -> bool {
+        self.links.ours(link).is_some_and(|name| is_pod_link_name(name.as_str()))
+    }
+
+    fn is_gone(&self, link: u32) -> bool {
+        self.links.name(link).is_none_or(|name| crate::programs::is_gone(name, link))
+    }
+
+    /// Makes conntrack accept connections of which it sees only some packets. Returns its timeout for established ones.
+    fn prepare_conntrack(&self) -> Result<Duration, FastPathError> {
+        for key in [SysctlKey::TcpBeLiberal, SysctlKey::TcpIgnoreInvalidRst] {
+            let path = key.path();
+            self.settings
+                .set(self.netns, &Sysctl { key, value: 1 })
+                .map_err(|error| FastPathError::Sysctl(path, error))?;
+        }
+        let key = SysctlKey::TcpTimeoutEstablished;
+        let found =
+            self.settings.read(self.netns, std::slice::from_ref(&key)).ok().and_then(|mut found| found.pop());
+        let missing = || FastPathError::Sysctl(key.path(), Refused::from_errno(libc::ENOENT));
+        Ok(Duration::from_secs(found.ok_or_else(missing)?.value.into()))
+    }
+}

@@ -1,0 +1,35 @@
+//! The fast path on the kernels that Debian ships. Linux 6.1 has no BPF guards, and both lack some flags for decapsulation.
+
+use std::time::Duration;
+
+use socket2::Type;
+use tartan_model::Family;
+use tartan_scenarios::programs;
+use tartan_vm::test_on_each_release;
+
+use crate::pair::Pair;
+use crate::testbed::{CANAL, Testbed};
+use crate::{operation, packets, safety};
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn a_short_lab_passes() {
+    let modules = ["br_netfilter", "esp4"];
+    let outcome = test_on_each_release("debian::inside", &[programs()], &modules, Duration::from_secs(1800));
+    outcome.unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+#[test]
+#[ignore = "runs in a virtual machine, by the test above"]
+fn inside() {
+    let bed = Testbed::new(CANAL);
+    bed.assert_carried_across(&bed.nodes());
+    packets::assert_segments_arrive(&bed);
+    safety::assert_deny_cuts(&bed);
+    operation::assert_old_links_are_converted(&bed);
+    drop(bed);
+    let bed = Testbed::new(safety::ENCRYPTED);
+    // With IPsec, flows are cached up to the VXLAN device.
+    bed.assert_cached(&Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM), &bed.nodes());
+    safety::assert_nothing_unencrypted_passes(&bed);
+}

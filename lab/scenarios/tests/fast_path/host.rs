@@ -1,0 +1,95 @@
+//! A network namespace of a lab: a pod, a node, the wire or the outside host.
+
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde_json::Value;
+use tartan_kernel::{PacketSocket, netns};
+use tartan_model::{Family, Mac};
+use tartan_scenarios::{Run, inside};
+
+/// How long a packet that was sent may take to arrive.
+pub(crate) const MAX_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone)]
+pub(crate) struct Host {
+    pub(crate) name: String,
+    pub(crate) netns: PathBuf,
+    pub(crate) addresses: Vec<IpAddr>,
+}
+
+/// Receives the frames of a link.
+pub(crate) struct Tap(pub(crate) PacketSocket);
+
+impl Host {
+    pub(crate) fn address(&self, family: Family) -> IpAddr {
+        *self
+            .addresses
+            .iter()
+            .find(|address| Family::of(**address) == family)
+            .expect("an address of this family")
+    }
+
+    /// Runs a shell script, which must succeed, and returns its output.
+    #[track_caller]
+    pub(crate) fn run(&self, script: &str) -> String {
+        self.run_with(script, "")
+    }
+
+    #[track_caller]
+    pub(crate) fn run_with(&self, script: &str, input: &str) -> String {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = inside(&self.netns, || command.spawn()).unwrap();
+        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        let run = Run::from(child.wait_with_output().unwrap());
+        assert_eq!(run.code, 0, "{script} on {}: {run:?}", self.name);
+        run.stdout
+    }
+
+    /// Replaces the table `other` of an nftables family.
+    #[track_caller]
+    pub(crate) fn set_rules(&self, family: &str, body: &str) {
+        let table = format!("table {family} other");
+        self.run_with("nft -f -", &format!("{table}\ndelete {table}\n{table} {{\n{body}\n}}\n"));
+    }
+
+    pub(crate) fn sysctl(&self, name: &str) -> String {
+        self.run(&format!("cat /proc/sys/net/{name}")).trim().into()
+    }
+
+    /// Returns a link as `ip` describes it, with its counters.
+    pub(crate) fn link(&self, name: &str) -> Value {
+        serde_json::from_str::<Value>(&self.run(&format!("ip -s -j link show {name}"))).unwrap()[0].take()
+    }
+
+    pub(crate) fn mac(&self, link: &str) -> [u8; 6] {
+        self.link(link)["address"].as_str().unwrap().parse::<Mac>().unwrap().bytes()
+    }
+
+    pub(crate) fn tap(&self, link: &str) -> Tap {
+        let netns = netns::open(&self.netns).unwrap();
+        Tap(PacketSocket::open_in(netns.as_fd(), &link.parse().unwrap()).unwrap())
+    }
+}
+
+impl Tap {
+    /// Returns the frames so far that contain `text`.
+    pub(crate) fn frames_with(&self, text: &[u8]) -> Vec<Vec<u8>> {
+        // The agents' probes never stop, so this ends by time, not by silence.
+        let (start, mut frames) = (std::time::Instant::now(), Vec::new());
+        loop {
+            match self.0.receive(Duration::from_millis(1)).unwrap() {
+                Some(frame) => {
+                    frames.extend(frame.windows(text.len()).any(|part| part == text).then_some(frame))
+                }
+                None if start.elapsed() > MAX_DELAY => return frames,
+                None => {}
+            }
+        }
+    }
+}

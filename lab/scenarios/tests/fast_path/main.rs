@@ -1,0 +1,18 @@
+//! The fast path: cached flows behave like those that the kernel forwards, and every promise still holds for them.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test that cannot go on stops"
+)]
+
+mod conntrack;
+mod debian;
+mod forwarding;
+mod host;
+mod operation;
+mod packets;
+mod pair;
+mod safety;
+mod testbed;

@@ -1,0 +1,209 @@
+//! Switching the fast path on and off, its reports, and its life across agents.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use socket2::Type;
+use tartan_model::Family;
+use tartan_scenarios::{Container, Lab, Probe, wait_until};
+
+use crate::pair::{Pair, TIMEOUT, stream};
+use crate::testbed::{CANAL, TARGET_PORT, Testbed, service};
+
+const SETTINGS: [&str; 2] =
+    ["netfilter/nf_conntrack_tcp_be_liberal", "netfilter/nf_conntrack_tcp_ignore_invalid_rst"];
+
+fn reason(bed: &Testbed) -> String {
+    let status = bed.status(&bed.n1);
+    assert_eq!(status["active"], status["reason"].is_null());
+    status["reason"].as_str().unwrap_or_default().into()
+}
+
+#[test]
+fn a_network_that_is_off_leaves_the_node_alone() {
+    for store in ["sqlite", "etcd", "gossip"] {
+        let lab =
+            Lab::up("t-fast", &["--nodes", "1", "--pods", "1", "--store", store, "--set", "fastPath=off"]);
+        // A file without the key keeps the stored value.
+        lab.apply("default", "{preset: flannel, mtu: 1400}").ok();
+        assert_eq!(
+            lab.ask("n1", &["get", "clusternetwork", "default"])[0]["spec"]["fastPath"],
+            "off",
+            "{store}"
+        );
+        assert_eq!(lab.status("n1")["fast_path"]["active"], false);
+        for setting in SETTINGS {
+            assert_eq!(lab.on_node("n1", &["cat", &format!("/proc/sys/net/{setting}")]), "0\n");
+        }
+        assert!(!lab.on_node("n1", &["tc", "qdisc", "show", "dev", "eth0"]).contains("clsact"));
+        lab.apply("default", "{preset: flannel, fastPath: auto}").ok();
+        assert_eq!(lab.status("n1")["fast_path"]["active"], true, "{store}");
+        lab.apply("default", "{preset: flannel, masquerade: false}").ok();
+        assert!(lab.status("n1")["fast_path"]["reason"].as_str().unwrap().contains("connection tracking"));
+    }
+}
+
+#[test]
+fn switching_off_removes_the_programs_and_keeps_guards_and_settings() {
+    let bed = Testbed::new(CANAL);
+    let link = bed.link_of(&bed.n1, &bed.a);
+    // Another program's qdisc stays.
+    bed.set("off");
+    bed.n2.run("tc qdisc add dev eth0 clsact");
+    bed.set("auto");
+    assert!(bed.n2.run("tc filter show dev eth0 egress").contains("tartan_to_up"));
+    bed.set("off");
+    assert!(!bed.n1.run("tc qdisc show dev eth0; tc qdisc show dev tartan.1").contains("clsact"));
+    assert!(bed.n2.run("tc qdisc show dev eth0").contains("clsact"));
+    assert_eq!(bed.n2.run("tc filter show dev eth0 ingress; tc filter show dev eth0 egress"), "");
+    assert_eq!(bed.n1.run(&format!("tc filter show dev {link} egress")), "");
+    assert!(bed.n1.run(&format!("tc filter show dev {link} ingress")).contains("tartan_pod"));
+    assert_eq!(SETTINGS.map(|setting| bed.n1.sysctl(setting)), ["1", "1"]);
+}
+
+#[test]
+fn limits_of_other_programs_deactivate_the_cache() {
+    let bed = Testbed::new(CANAL);
+    let forward = |rule: &str| format!("chain c {{ type filter hook forward priority 0; {rule}; }}");
+    let inner = "chain inner { limit rate 5/second; }\n";
+    let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM);
+    for (family, rules, expected) in [
+        (
+            "inet",
+            forward("limit rate over 100000/second drop"),
+            "chain c of table inet other has a rate limit",
+        ),
+        ("ip6", forward("quota over 1000 mbytes drop"), "has a quota"),
+        ("ip", format!("quota q {{ over 1000 mbytes }}\n{}", forward("quota name q drop")), "has a quota"),
+        ("ip", forward("meter m { ip saddr limit rate over 100000/second } drop"), "has a rate limit"),
+        ("inet", format!("{inner}{}", forward("jump inner")), "chain inner"),
+        ("inet", format!("{inner}{}", forward("meta l4proto vmap { udp : jump inner }")), "chain inner"),
+        // These limits do not apply to forwarded packets.
+        ("inet", format!("{inner}{}", forward("ct state vmap { established : accept }")), ""),
+        (
+            "inet",
+            "chain c { type filter hook input priority 0; tcp dport 22 limit rate 5/second; }".into(),
+            "",
+        ),
+    ] {
+        bed.n1.set_rules(family, &rules);
+        let reason = reason(&bed);
+        assert!(reason.contains(expected) && reason.is_empty() == expected.is_empty(), "{rules}: {reason}");
+        pair.warm_up();
+        bed.n1.run(&format!("nft delete table {family} other"));
+    }
+    // The agent notices a limit, and its removal, without a query.
+    let is_attached = || bed.n1.run("tc filter show dev eth0 ingress").contains("tartan_uplink");
+    bed.n1.run("iptables-nft -A FORWARD -m limit --limit 5/second");
+    wait_until("the cache is removed", TIMEOUT, || !is_attached());
+    bed.n1.run("iptables-nft -F FORWARD");
+    wait_until("the cache is back", TIMEOUT, is_attached);
+    bed.assert_cached(&pair, &[&bed.n1]);
+}
+
+#[test]
+fn removed_programs_return_unless_the_uplink_has_another_qdisc() {
+    let bed = Testbed::new(CANAL);
+    let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::STREAM);
+    let link = bed.link_of(&bed.n1, &bed.a);
+    bed.n1.run(&format!("for link in eth0 tartan.1 {link}; do tc qdisc del dev $link clsact; done"));
+    bed.assert_cached(&pair, &[&bed.n1]);
+    bed.lab.end_agent("n1", Signal::SIGTERM);
+    bed.n1.run("tc qdisc del dev eth0 clsact; tc qdisc add dev eth0 ingress");
+    bed.lab.start_healthy("n1");
+    assert!(reason(&bed).contains("`ingress` to eth0"), "{}", reason(&bed));
+    assert_eq!(
+        bed.n1.run(&format!("tc filter show dev {link} egress; tc filter show dev tartan.1 ingress")),
+        ""
+    );
+    pair.warm_up();
+    bed.n1.run("tc qdisc del dev eth0 ingress");
+    wait_until("the cache is active", TIMEOUT, || reason(&bed).is_empty());
+    bed.assert_cached(&pair, &[&bed.n1]);
+}
+
+/// Earlier releases gave pods' links the qdisc `ingress`, which has no egress hook.
+pub(crate) fn assert_old_links_are_converted(bed: &Testbed) {
+    let link = bed.link_of(&bed.n1, &bed.a);
+    bed.lab.end_agent("n1", Signal::SIGTERM);
+    bed.n1.run(&format!("tc qdisc del dev {link} clsact; tc qdisc add dev {link} ingress"));
+    bed.lab.start_healthy("n1");
+    bed.wait_for_pod_links();
+    bed.assert_cached(&Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::STREAM), &[&bed.n1]);
+}
+
+#[test]
+fn links_of_earlier_releases_get_the_cache() {
+    assert_old_links_are_converted(&Testbed::new(CANAL));
+}
+
+#[test]
+fn with_nftables_guards_a_chained_plugin_can_add_its_qdisc() {
+    let bed = Testbed::new(CANAL);
+    bed.lab.configure("n1", "guards = \"nftables\"");
+    bed.lab.wait_until_healthy(&["n1"]);
+    let container = Container::make(&bed.lab, "n1", 1);
+    let result = container.call_with("ADD", &[]).ok().json();
+    let mut names = result["interfaces"].as_array().unwrap().iter().filter_map(|it| it["name"].as_str());
+    let link = names.find(|name| name.starts_with("tt")).unwrap();
+    bed.n1.run(&format!(
+        "tc qdisc add dev {link} ingress; tc filter add dev {link} ingress bpf bytecode '1,6 0 0 0'"
+    ));
+    let log = || std::fs::read_to_string(bed.lab.file("n1", "tartand.log")).unwrap();
+    wait_until("the link is skipped", TIMEOUT, || {
+        log().contains(&format!("{link} does not use the fast path"))
+    });
+    assert!(bed.n1.run(&format!("tc filter show dev {link} ingress")).contains("bytecode"));
+    container.del();
+}
+
+/// `TARTAN_FAST_PATH_KILLS` sets the number of kills.
+#[test]
+fn killed_agents_lose_no_cached_packet() {
+    let kills = std::env::var("TARTAN_FAST_PATH_KILLS").map_or(4, |text| text.parse().unwrap());
+    let bed = Testbed::new("--preset flannel --set policy=true");
+    bed.add_service();
+    let start = |address: &_| Probe::start(&bed.a.netns, *address, Duration::from_millis(1));
+    let probes: Vec<Probe> = bed.c.addresses.iter().map(start).collect();
+    let pair = Pair::through(&bed.a, service(Family::Ipv4), &bed.c, TARGET_PORT, Type::STREAM);
+    let sent_by_device = || bed.n1.link("tartan.1")["stats64"]["tx"]["packets"].as_u64().unwrap();
+    for node in bed.nodes().into_iter().cycle().take(kills) {
+        bed.lab.end_agent(&node.name, Signal::SIGKILL);
+        let (new, before) = (Pair::open(&bed.a, &bed.c, Family::Ipv6, Type::STREAM), sent_by_device());
+        new.exchange(1000, 100);
+        assert!(sent_by_device() - before < 500, "a new flow is not cached without the agent");
+        std::thread::scope(|scope| {
+            let restart = scope.spawn(|| bed.lab.start_healthy(&node.name));
+            while !restart.is_finished() {
+                stream(&pair.client, &pair.server, 1);
+            }
+        });
+        bed.assert_cached(&pair, &bed.nodes());
+    }
+    for outcome in probes.into_iter().map(Probe::finish) {
+        println!("{kills} kills: {} of {} probes lost", outcome.lost.len(), outcome.sent);
+        assert!(outcome.lost.is_empty(), "{outcome:?}");
+    }
+}
+
+#[test]
+fn status_and_explain_report_the_cache() {
+    let bed = Testbed::new(CANAL);
+    let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::STREAM);
+    wait_until("both directions have an entry", TIMEOUT, || {
+        pair.warm_up();
+        bed.status(&bed.n1)["entries"].as_u64() >= Some(2)
+    });
+    wait_until("the leases end", TIMEOUT, || bed.status(&bed.n1)["entries"] == 0);
+    let explain = |words: &[&str]| {
+        bed.lab.verb("n1", &[&["explain", "-o", "json"], words].concat()).json()["fast_path"].take()
+    };
+    assert_eq!(explain(&["p1", "p2:7000"]), true);
+    assert!(bed.lab.verb("n1", &["explain", "p1", "p3:7000"]).ok().stdout.contains("fast path"));
+    for uncached in [&["p1", "p2:80"][..], &["node:n1", "p1:7000"], &["p2", "p4:7000"]] {
+        assert_eq!(explain(uncached), false, "{uncached:?}");
+    }
+    bed.set("off");
+    assert_eq!(explain(&["p1", "p2:7000"]), Value::Bool(false));
+}

@@ -1,13 +1,13 @@
-//! Draws the README's chart: the TCP throughput of each network in the first table of pod traffic.
+//! Draws the README's chart: the TCP throughput of each network in the first table of the fast path's benchmark.
 
 /// The start of the table's header. Its first column of figures is drawn.
-const HEADER: &str = "| Network, ipv4 | TCP, 1 stream";
+const HEADER: &str = "| Network, ipv4 pods | TCP, 1 stream";
 /// Positions and sizes in pixels.
 const WIDTH: u32 = 720;
 const TOP: usize = 68;
 const ROW: usize = 30;
-const LEFT: f64 = 200.0;
-const FULL_BAR: f64 = 440.0;
+const LEFT: f64 = 250.0;
+const FULL_BAR: f64 = 400.0;
 
 /// Returns the chart as SVG, or `None` if the results lack the table.
 pub(crate) fn svg(results: &str) -> Option<String> {

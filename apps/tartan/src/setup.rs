@@ -22,7 +22,7 @@ use tartan_api::docker::RESTART_MARKER;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{Applied, ConditionRow, Status};
 use tartan_model::{Cidr, Pool};
-use tartan_objects::network::{ApiVersion, ClusterNetwork, Kind, Metadata, Preset, Spec};
+use tartan_objects::network::{ApiVersion, ClusterNetwork, FastPath, Kind, Metadata, Preset, Spec};
 use tartan_objects::object::{Object, ObjectKind};
 
 use crate::args::{Init, Join, SetupPlaces, Shared};
@@ -48,8 +48,9 @@ const GOSSIP: &str = "gossip";
 const MACHINES: &str = "gossip://";
 /// The last of the next steps, also after a join.
 const JOIN: &str = "tartan join";
-const FAST_PATH: &str = "the fast path is on. It relaxes conntrack's TCP checks on this host, and cached packets bypass other \
-                         programs' counters and rate limits. To disable it, set `fastPath: off` in the ClusterNetwork";
+const FAST_PATH: &str = "the fast path is enabled. It relaxes conntrack's TCP checks on this host until Tartan is uninstalled, and \
+                         cached packets bypass other programs' counters and rate limits. To stop caching, set `fastPath: off` \
+                         in the ClusterNetwork";
 
 /// What a setup did, and what is left to do.
 #[derive(Debug, Default, Serialize)]
@@ -105,7 +106,7 @@ pub(crate) fn init(shared: &Shared, args: &Init) -> Result<()> {
         done.warnings.extend(outside::warning(pools.as_deref()));
     }
     done.are_networks_new = known.is_empty();
-    done.networks = if known.is_empty() { make_network(&agent, args.preset, pools)? } else { known };
+    done.networks = if known.is_empty() { make_network(&agent, args, pools)? } else { known };
     // A machine without an uplink runs its pods all the same.
     match agent.wait_for_all() {
         Err(error) if is_unsettled(&error) => done.warnings.push(format!("{error:#}")),
@@ -340,20 +341,26 @@ fn existing_networks(agent: &Agent, args: &Init, store: Option<&str>, is_here: b
     Ok(known)
 }
 
-/// Returns true if a network has the preset and the pools that the flags ask for, so that `init` can be repeated.
+/// Returns true if a network has the settings that the flags ask for, so that `init` can be repeated.
 fn matches_flags(network: &ClusterNetwork, args: &Init) -> bool {
     let has_pools = || network.resolve().is_ok_and(|network| network.ranges().eq(args.pools.iter().copied()));
     args.preset.is_none_or(|preset| network.spec.preset == Some(preset))
+        && args.fast_path.is_none_or(|mode| network.spec.fast_path.unwrap_or_default() == mode)
         && (args.pools.is_empty() || has_pools())
 }
 
 /// Makes the network `default`.
-fn make_network(agent: &Agent, preset: Option<Preset>, pools: Option<Vec<Pool>>) -> Result<Vec<String>> {
+fn make_network(agent: &Agent, args: &Init, pools: Option<Vec<Pool>>) -> Result<Vec<String>> {
     let object = Object::ClusterNetwork(ClusterNetwork {
         api_version: ApiVersion::V1alpha1,
         kind: Kind::ClusterNetwork,
         metadata: Metadata { name: "default".parse()? },
-        spec: Spec { preset: Some(preset.unwrap_or(Preset::Flannel)), pools, ..Spec::default() },
+        spec: Spec {
+            preset: Some(args.preset.unwrap_or(Preset::Flannel)),
+            pools,
+            fast_path: args.fast_path,
+            ..Spec::default()
+        },
     });
     let applied: Vec<Applied> = agent.ask(&Request::Apply { objects: vec![object] })?;
     Ok(applied.into_iter().map(|applied| applied.name).collect())
@@ -389,7 +396,9 @@ fn finish(shared: &Shared, agent: &Agent, places: &SetupPlaces, mut done: Done) 
     }
     let status: Status = agent.ask(&Request::Status)?;
     done.warnings.extend(status.reasons.into_iter().chain(status.warnings));
-    done.notes.extend(status.fast_path.is_some_and(|fast_path| fast_path.active).then(|| FAST_PATH.into()));
+    if cluster_networks(agent)?.iter().any(|network| network.spec.fast_path == Some(FastPath::Auto)) {
+        done.notes.push(FAST_PATH.into());
+    }
     if shared.lab.is_none() {
         let machine = Path::new("/");
         done.warnings.extend(managers::warnings(machine));

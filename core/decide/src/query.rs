@@ -34,7 +34,7 @@ pub use crate::segment::{datapath, stations};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::{explain, is_node_address, node_at};
-pub use fast_path::{NoFastPath, fast_path, has_fast_path};
+pub use fast_path::{NoFastPath, fast_path, pod_link};
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
     unmatched_selectors,

@@ -3,7 +3,7 @@
 // The programs of the flow cache: one for the ingress and one for the egress of each kind of link.
 // docs/decisions/0035-flow-cache-repeats-the-kernel.md explains the design.
 //
-// This file is compiled twice. With WITH_GUARD, `tartan_pod` also guards the link, which needs Linux 6.4.
+// This file is compiled twice. With WITH_GUARD, the program for a pod's ingress also guards the link, which needs Linux 6.4.
 
 #include "learn.h"
 #ifdef WITH_GUARD
@@ -59,15 +59,18 @@ noinline int from_vxlan(struct __sk_buff *skb)
 }
 
 // An entry has the link and the MAC and IP addresses of a packet that the guards accepted, so the cache can run before them.
+#ifdef WITH_GUARD
 SEC("tc") int tartan_pod(struct __sk_buff *skb)
 {
 	int verdict = at_ingress(skb, POD_LINK);
-#ifdef WITH_GUARD
-	if (verdict == TC_ACT_UNSPEC)
-		return guard_pod(skb);
-#endif
-	return verdict;
+	return verdict == TC_ACT_UNSPEC ? guard_pod(skb) : verdict;
 }
+#else
+SEC("tc") int tartan_from_pod(struct __sk_buff *skb)
+{
+	return at_ingress(skb, POD_LINK);
+}
+#endif
 
 SEC("tc") int tartan_tunnel(struct __sk_buff *skb)
 {

@@ -46,7 +46,7 @@ pub struct CacheOptions {
 pub struct CacheUsage {
     /// The number of packets that the cache forwarded.
     pub hits: u64,
-    /// The number of TCP and UDP packets that the kernel forwarded between links with the cache.
+    /// The number of TCP and UDP packets from and to pods with the cache that took the kernel's path.
     pub misses: u64,
     /// The number of IP bytes that the cache forwarded.
     pub bytes: u64,
@@ -76,10 +76,11 @@ impl FlowCache {
     /// for a pod's ingress is also its guard, and shares their maps.
     ///
     /// # Errors
-    /// Fails before Linux 6.0, without BTF or conntrack, and without the capabilities for BPF.
+    /// Fails before Linux 6.1, without BTF or conntrack, and without the capabilities for BPF.
     pub fn load(guards: Option<&mut Guards>) -> Result<FlowCache, BpfError> {
         log_libbpf();
-        let bytes = if guards.is_some() { WITH_GUARD } else { ALONE };
+        let (bytes, from_pod) =
+            if guards.is_some() { (WITH_GUARD, pod_link::PROGRAM) } else { (ALONE, "tartan_from_pod") };
         let mut object = to("read the compiled programs", ObjectBuilder::default().open_memory(bytes))?;
         for mut map in object.maps_mut() {
             if let Some(shared) = guards.as_ref().and_then(|guards| guards.maps.named(map.name())) {
@@ -91,7 +92,7 @@ impl FlowCache {
             Ok::<_, BpfError>([Classifier::of(&object, ingress)?, Classifier::of(&object, egress)?])
         };
         let cache = FlowCache {
-            pod: pair(pod_link::PROGRAM, "tartan_to_pod")?,
+            pod: pair(from_pod, "tartan_to_pod")?,
             tunnel: pair("tartan_tunnel", "tartan_to_tun")?,
             uplink: pair("tartan_uplink", "tartan_to_up")?,
             settings: handle_of(&object, ".data.settings")?,

@@ -201,7 +201,8 @@ struct observation {
 	__u32 count;
 	__u16 number;
 	__u8 progress;
-	__u8 is_from_uplink, is_to_tunnel;
+	__u8 origin; // the `link_kind` of the link on which the packet arrived
+	__u8 is_to_tunnel;
 	__u32 slot;
 	struct flow flow;
 };

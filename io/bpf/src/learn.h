@@ -39,7 +39,8 @@ noinline void observe(struct __sk_buff *skb, const struct packet *packet, enum l
 	// The atomic operation is a full barrier: the generation is read before any rule evaluates the packet.
 	observation->number = OBSERVED | (__sync_fetch_and_add(&observation->count, 1) & (OBSERVED - 1));
 	observation->progress = AWAITS_EGRESS;
-	observation->is_from_uplink = kind == UPLINK;
+	observation->origin = kind;
+	observation->misses += kind == POD_LINK;
 	skb->tc_index = observation->number;
 	flow->from = skb->ifindex;
 	flow->signature = packet->signature;
@@ -213,14 +214,15 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 	if (is_observed)
 		observation->progress = FINISHED;
 	// The cache forwards only pods' traffic, not what the node routes for others.
-	if (is_observed && kind == UPLINK && observation->is_from_uplink)
+	if (is_observed && kind == UPLINK && observation->origin == UPLINK)
 		return;
 	struct packet packet = {};
 	if (!parse(skb, 0, &packet))
 		return;
 	int has_reverse = packet.signature.tuple.protocol == TCP && update_reverse(skb, &packet, is_observed);
-	if (is_observed) {
+	// `observe` has counted the packets that pods send.
+	if (kind == POD_LINK && !(is_observed && observation->origin == POD_LINK))
 		observation->misses++;
+	if (is_observed)
 		learn(skb, observation, &packet, kind, has_reverse);
-	}
 }

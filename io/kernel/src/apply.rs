@@ -12,7 +12,7 @@ use crate::kernel::Kernel;
 use crate::message::lookup;
 use crate::read::LinkInfo;
 use crate::write::{self, PlannedRequest};
-use crate::{Refused, Request, Rtnl, qdisc, routes, sys, tables};
+use crate::{Refused, Request, Rtnl, qdisc, routes, sys, tables, tc};
 
 pub(crate) type StepResult = Result<(), StepError>;
 
@@ -68,11 +68,32 @@ impl Kernel {
                 Some(Group::Xfrm) => run.iter().map(|step| self.apply_xfrm(step)).collect(),
                 Some(Group::Sysctls) => self.apply_sysctls(run),
                 Some(Group::LinkRemovals) => self.remove_links(run),
+                Some(Group::Links | Group::Ports) => {
+                    let answers = self.send_rest(run);
+                    self.prepare_new_tunnels(run);
+                    answers
+                }
                 _ => self.send_rest(run),
             });
             self.fast_path.invalidate();
         }
         answers
+    }
+
+    /// Gives new VXLAN devices the flow cache's qdisc before routes lead to them. Adding it later would drop packets.
+    fn prepare_new_tunnels(&mut self, steps: &[Step]) {
+        if !self.fast_path.is_loaded() {
+            return;
+        }
+        let names = steps.iter().filter_map(|step| match step {
+            Step::Create { row: Row::Link(Link { name, kind: LinkKind::Vxlan { .. }, .. }) } => Some(name),
+            _ => None,
+        });
+        let LinksByName(tunnels) = self.find_links(names);
+        for tunnel in tunnels.values().filter(|seen| self.links.is_ours(seen)) {
+            // The fast path repeats a failed request, and reports its error.
+            tc::ensure_clsact(&mut self.requests, tunnel.index).ok();
+        }
     }
 
     /// Applies steps, but fails those that would bring up a link whose nftables protection could not be installed.

@@ -64,6 +64,8 @@ pub(crate) struct FastPath {
     has_guard: bool,
     /// The links that the cache was attached to, or that refused it.
     links: BTreeMap<u32, LinkRole>,
+    /// The pods' links that refused it.
+    skipped: BTreeSet<u32>,
     /// Links that are new or deleted, or whose classifiers may have changed.
     changed: BTreeSet<u32>,
     /// True once the programs of previous agents have been replaced or removed.
@@ -90,8 +92,16 @@ impl FastPath {
         self.changed.extend(self.links.keys());
     }
 
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.cache.is_some()
+    }
+
     pub(crate) fn has_changed_links(&self) -> bool {
         !self.changed.is_empty()
+    }
+
+    pub(crate) fn attached_links(&self) -> impl Iterator<Item = u32> {
+        self.links.keys().copied().filter(|link| !self.skipped.contains(link))
     }
 
     pub(crate) fn usage(&self) -> Result<CacheUsage, BpfError> {
@@ -131,7 +141,10 @@ impl FastPath {
         let changed = mem::take(&mut self.changed);
         for (&link, &role) in &wanted {
             if self.links.insert(link, role) != Some(role) || changed.contains(&link) {
-                node.attach(cache, link, role)?;
+                match node.attach(cache, link, role)? {
+                    Attached::Yes => self.skipped.remove(&link),
+                    Attached::No => self.skipped.insert(link),
+                };
             }
         }
         let uplink = setup.uplink.as_ref().filter(|_| setup.decapsulates);
@@ -167,6 +180,7 @@ impl FastPath {
         unwanted.retain(|link| !wanted.contains_key(link));
         for link in unwanted {
             self.links.remove(&link);
+            self.skipped.remove(&link);
             node.detach(link);
         }
     }
@@ -182,41 +196,48 @@ impl Node<'_> {
                 roles.insert(index, LinkRole::Pod);
             } else if is_ours && setup.tunnels.contains(name) {
                 roles.insert(index, LinkRole::Tunnel);
-            } else if setup.uplink.as_ref() == Some(name) || setup.router_links.contains(name) {
-                match self.links.summary(index) {
-                    Some(link) if link.mac.is_none() => return Err(FastPathError::NoEthernet(name.clone())),
-                    Some(link) if link.kind == Some(LinkKind::Bridge) => {
-                        return Err(FastPathError::Bridge(name.clone()));
-                    }
-                    _ => roles.insert(index, LinkRole::Uplink),
-                };
+            } else if setup.uplink.as_ref() == Some(name) {
+                self.check_uplink(index)?;
+                roles.insert(index, LinkRole::Uplink);
+            } else if setup.router_links.contains(name) && self.check_uplink(index).is_ok() {
+                roles.insert(index, LinkRole::Uplink);
             }
         }
         Ok(roles)
     }
 
+    fn check_uplink(&self, link: u32) -> Result<(), FastPathError> {
+        match self.links.summary(link) {
+            Some(link) if link.mac.is_none() => Err(FastPathError::NoEthernet(link.name.clone())),
+            Some(link) if link.kind == Some(LinkKind::Bridge) => {
+                Err(FastPathError::Bridge(link.name.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Attaches the cache to a link. A pod's link that cannot have it only loses its speed, so that is no error.
-    fn attach(&mut self, cache: &FlowCache, link: u32, role: LinkRole) -> Result<(), FastPathError> {
-        let Some(name) = self.links.name(link).cloned() else { return Ok(()) };
+    fn attach(&mut self, cache: &FlowCache, link: u32, role: LinkRole) -> Result<Attached, FastPathError> {
+        let Some(name) = self.links.name(link).cloned() else { return Ok(Attached::No) };
         match self.hooks(link).attach(cache, role) {
-            Ok(Attached::Yes) => return Ok(()),
-            Ok(Attached::Occupied) if role == LinkRole::Tunnel => {
+            Ok(Attached::Yes) => return Ok(Attached::Yes),
+            Ok(Attached::No) if role == LinkRole::Tunnel => {
                 return Err(FastPathError::TunnelFilter(name));
             }
-            Ok(Attached::Occupied) if role == LinkRole::Uplink => {
+            Ok(Attached::No) if role == LinkRole::Uplink => {
                 return Err(FastPathError::IngressQdisc(name));
             }
-            Ok(Attached::Occupied) => {
+            Ok(Attached::No) => {
                 tracing::info!(
                     "{name} does not use the fast path, because of its existing tc filters or qdisc"
                 );
             }
-            Err(_) if self.is_gone(link) => return Ok(()),
+            Err(_) if self.is_gone(link) => return Ok(Attached::No),
             Err(error) if role != LinkRole::Pod => return Err(FastPathError::Attach(name, error)),
             Err(error) => tracing::warn!("{name} does not use the fast path: {error}"),
         }
         self.detach(link);
-        Ok(())
+        Ok(Attached::No)
     }
 
     fn detach(&mut self, link: u32) {

@@ -428,11 +428,14 @@ impl Kernel {
     }
 
     /// Attaches the flow cache to the links of `setup` that exist, and removes it from all others. The first call also removes
-    /// the programs of previous agents. Call [`Kernel::read`] before.
+    /// the programs of previous agents. Call [`Kernel::read`] before. Returns the links that have the cache.
     ///
     /// # Errors
     /// Fails if the node cannot use the cache. All packets then take the kernel's path.
-    pub fn set_fast_path(&mut self, setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+    pub fn set_fast_path(
+        &mut self,
+        setup: Option<&FastPathSetup>,
+    ) -> Result<BTreeSet<IfName>, FastPathError> {
         let mut node = Node {
             rtnl: &mut self.requests,
             links: &self.links,
@@ -441,7 +444,8 @@ impl Kernel {
             guards: self.programs.as_mut().map(|programs| &mut programs.guards),
             has_former_guards: self.former_programs.is_some(),
         };
-        self.fast_path.apply(&mut node, setup)
+        self.fast_path.apply(&mut node, setup)?;
+        Ok(self.fast_path.attached_links().filter_map(|link| self.links.name(link).cloned()).collect())
     }
 
     /// Returns true if links or classifiers have changed since [`Kernel::set_fast_path`].

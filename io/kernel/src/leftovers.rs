@@ -165,7 +165,7 @@ impl Leftovers {
                 self.nft.as_mut().map_or(Ok(()), |nft| docker::remove(nft, *family))
             }
             Removal::FlowCache(link) => {
-                match (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).detach() {
+                match (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).uninstall() {
                     Err(KernelError::Refused { source, .. }) => Err(source),
                     other => other.map_err(|error| Refused { errno: libc::EIO, text: error.to_string() }),
                 }
@@ -215,13 +215,13 @@ impl Leftovers {
         Ok((all, ours))
     }
 
-    /// Finds the flow cache's programs on links that Tartan does not own.
+    /// Finds the flow cache's programs and qdiscs on links that Tartan does not own.
     fn flow_cache(&mut self, all: &LinkNames, ours: &LinkNames) -> Result<Vec<Leftover>, KernelError> {
         let hooked = tc::links_with_clsact(&mut self.rtnl)?;
         let mut found = Vec::new();
         for (link, name) in all.iter().filter(|link| hooked.contains(&link.0) && !ours.contains(link)) {
-            if (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).has_cache()? {
-                let description = format!("BPF programs of the fast path on {name}");
+            if (LinkHooks { rtnl: &mut self.rtnl, link: *link, guards: None }).is_installed()? {
+                let description = format!("tc hooks of the fast path on {name}");
                 found.push(Leftover { description, removal: Removal::FlowCache(*link) });
             }
         }

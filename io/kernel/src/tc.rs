@@ -19,6 +19,8 @@ const TC_H_MIN_EGRESS: u16 = 0xfff3;
 // From linux/pkt_cls.h.
 const TCA_BPF_NAME: u16 = 7;
 const TCA_BPF_ID: u16 = 11;
+/// The number of an empty filter chain that marks a qdisc as Tartan's. The qdisc has no other place for a mark.
+const MARK_CHAIN: u32 = 0x7474;
 /// The prefix of the names of Tartan's classifiers.
 const NAME_PREFIX: &str = "tartan_";
 
@@ -42,6 +44,8 @@ pub(crate) struct Filter {
 }
 
 /// Adds the qdisc `clsact` to a link that has neither it nor the qdisc `ingress`.
+///
+/// While the kernel adds or deletes a qdisc, it drops the packets that the link sends (net/sched/sch_api.c, `qdisc_graft`).
 pub(crate) fn ensure_clsact(rtnl: &mut Rtnl, link: u32) -> Result<Hooks, Refused> {
     let mut message = message(link, TcHandle::INGRESS);
     message.header.handle = TcHandle { major: MAJOR, minor: 0 };
@@ -61,6 +65,25 @@ pub(crate) fn ensure_clsact(rtnl: &mut Rtnl, link: u32) -> Result<Hooks, Refused
 /// Deletes a link's qdisc `clsact` or `ingress`, with all its classifiers.
 pub(crate) fn remove_hooks(rtnl: &mut Rtnl, link: u32) -> Result<(), Refused> {
     request(rtnl, RouteNetlinkMessage::DelQueueDiscipline(message(link, TcHandle::INGRESS)), 0)
+}
+
+/// Records that Tartan has added a link's qdisc `clsact`.
+pub(crate) fn add_mark(rtnl: &mut Rtnl, link: u32) -> Result<(), Refused> {
+    request(rtnl, RouteNetlinkMessage::NewTrafficChain(mark(link)), write::CREATE)
+}
+
+pub(crate) fn has_mark(rtnl: &mut Rtnl, link: u32) -> bool {
+    request(rtnl, RouteNetlinkMessage::GetTrafficChain(mark(link)), 0).is_ok()
+}
+
+pub(crate) fn remove_mark(rtnl: &mut Rtnl, link: u32) -> Result<(), Refused> {
+    request(rtnl, RouteNetlinkMessage::DelTrafficChain(mark(link)), 0)
+}
+
+fn mark(link: u32) -> TcMessage {
+    let mut message = message(link, TcHandle { major: MAJOR, minor: TC_H_MIN_EGRESS });
+    message.attributes.push(TcAttribute::Chain(MARK_CHAIN));
+    message
 }
 
 /// Returns the indexes of the links that have the qdisc `clsact`.

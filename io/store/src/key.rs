@@ -102,6 +102,17 @@ impl EntryKey {
         ObjectKey::parse(text).map(EntryKey::Object)
     }
 
+    /// Returns the object that this entry stores, as a whole or in part.
+    pub fn into_object(self) -> Option<ObjectKey> {
+        match self {
+            EntryKey::Object(object) => Some(object),
+            EntryKey::EgressToNode(network) | EntryKey::Transport(network) => {
+                Some(ObjectKey::network(&network))
+            }
+            EntryKey::Deleted(_) | EntryKey::Node(_) | EntryKey::Block(_) | EntryKey::Endpoint(..) => None,
+        }
+    }
+
     /// The key of a network.
     pub fn network(name: &NetworkName) -> EntryKey {
         EntryKey::Object(ObjectKey::network(name))

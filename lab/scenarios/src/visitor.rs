@@ -42,7 +42,7 @@ pub struct Seen {
 }
 
 /// What is shown does not change by itself: names and addresses, no counters, no ages.
-const SHOWN: [&str; 12] = [
+const SHOWN: [&str; 14] = [
     "ip -o link",
     "ip -4 -o address",
     "ip -6 -o address",
@@ -55,6 +55,8 @@ const SHOWN: [&str; 12] = [
     "nft list ruleset",
     "ip nexthop",
     "ip netconf",
+    "tc qdisc",
+    "tc chain show dev eth0 egress",
 ];
 
 impl<'a> Host<'a> {
@@ -94,7 +96,8 @@ impl<'a> Host<'a> {
         self.lab.netns("outside")
     }
 
-    fn command(&self, program: &Path) -> Command {
+    /// Returns a command that runs in its network namespace.
+    pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &format!("tartan-{}_outside", self.lab.name())]).arg(program);
         command
@@ -113,13 +116,20 @@ impl<'a> Host<'a> {
             (ask, lines.join("\n"))
         };
         let settings = inside(&self.netns(), || {
-            ["net/ipv4/conf", "net/ipv6/conf", "net/ipv4/ip_forward", "net/bridge"]
-                .iter()
-                .flat_map(|place| files(&Path::new("/proc/sys").join(place)))
-                // The kernel tells this one only once: a secret that it makes itself.
-                .filter(|path| !path.ends_with("stable_secret"))
-                .filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)))
-                .collect()
+            [
+                "net/ipv4/conf",
+                "net/ipv6/conf",
+                "net/ipv4/ip_forward",
+                "net/bridge",
+                "net/netfilter/nf_conntrack_tcp_be_liberal",
+                "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst",
+            ]
+            .iter()
+            .flat_map(|place| files(&Path::new("/proc/sys").join(place)))
+            // The kernel tells this one only once: a secret that it makes itself.
+            .filter(|path| !path.ends_with("stable_secret"))
+            .filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)))
+            .collect()
         });
         Seen { shown: SHOWN.into_iter().map(show).collect(), settings, files: files(self.folder.path()) }
     }

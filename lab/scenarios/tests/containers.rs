@@ -20,7 +20,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 use tartan_kernel::netns;
-use tartan_scenarios::{Lab, Probe, Run, holds_within, lock, run_command};
+use tartan_scenarios::{Lab, Probe, Run, holds_within, lock, run_command, wait_until};
 
 /// How long an answer may take.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -258,6 +258,14 @@ fn containers_reach_pods_and_each_other_through_restarts_and_leave_nothing() {
         }
         assert!(ask(&lab.netns("n1"), SocketAddr::from(([127, 0, 0, 1], 8080))).contains("default/web"));
 
+        // With nftables guards, the fast path adds its qdisc to a new link after a delay, which can drop a packet.
+        wait_until("all links have their qdisc", Duration::from_secs(10), || {
+            let has_qdiscs = |node: &&str| {
+                let qdiscs = lab.on_node(node, &["tc", "qdisc", "show"]);
+                qdiscs.matches("clsact ffff: dev tt").count() == endpoints(&lab, node).len()
+            };
+            nodes.iter().all(has_qdiscs)
+        });
         let probes = places[3]
             .addresses
             .iter()

@@ -86,8 +86,8 @@ fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
 
     lab.lab(&["store", "wipe"]).ok();
     wait_until("everything is put back", PATIENCE, || {
-        // Three nodes, three blocks of each family, three pods, a network.
-        lab.etcd_keys("").len() == 13
+        // Three nodes, three blocks of each family, three pods, and a network with its transport.
+        lab.etcd_keys("").len() == 14
     });
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
     let status = lab.status("n1");

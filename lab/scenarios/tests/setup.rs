@@ -24,11 +24,23 @@ fn without_network(lab: &Lab, node: &str) {
 }
 
 #[test]
+fn init_can_create_a_network_without_the_fast_path() {
+    let lab = Lab::up("t-setup", &["--nodes", "1", "--pods", "0"]);
+    without_network(&lab, "n1");
+    assert_eq!(lab.verb("n1", &["init", "--fast-path", "on"]).code, 2);
+    assert_eq!(lab.ask("n1", &["init", "--fast-path", "off"])["notes"], serde_json::json!([]));
+    assert_eq!(lab.ask("n1", &["get", "clusternetwork", "default"])[0]["spec"]["fastPath"], "off");
+    // An existing network is not changed.
+    assert_eq!(lab.verb("n1", &["init", "--fast-path", "auto"]).code, 2);
+}
+
+#[test]
 fn init_makes_a_network_and_tells_the_runtime() {
     let lab = Lab::up("t-setup", &["--nodes", "1", "--pods", "0"]);
     without_network(&lab, "n1");
     let done = lab.ask("n1", &["init", "--preset", "canal", "--pool", "10.7.0.0/16"]);
     assert_eq!(done["networks"], serde_json::json!(["default"]), "{done}");
+    assert!(done["notes"].to_string().contains("conntrack"), "{done}");
     let list = lab.file("n1", "cni/net.d/10-tartan.conflist");
     assert_eq!(done["written"], serde_json::json!([list]), "{done}");
     // The configuration works as the runtime has it.

@@ -32,6 +32,7 @@ pub fn test_on_each_release(
             release,
             folders: folders.to_vec(),
             disk: None,
+            card: None,
             modules: modules.iter().copied().map(String::from).collect(),
             own_time: true,
             limit,

@@ -27,12 +27,39 @@ pub struct Guest {
     /// The root file system, which is kept ([`Cache::copy_root`]); systemd starts from it, then the command. Without one, the command
     /// runs alone, and what it writes is gone with it.
     pub disk: Option<PathBuf>,
+    /// Its network card, which is `eth0` inside.
+    pub card: Option<NetworkCard>,
     /// Modules that nothing loads by itself.
     pub modules: Vec<String>,
     /// Its clock goes by what its processor has done, so that time limits inside hold on a busy machine.
     pub own_time: bool,
     /// How long it may take.
     pub limit: Duration,
+}
+
+/// A virtio network card. The guest needs the module `virtio_net`.
+#[derive(Debug, Clone)]
+pub struct NetworkCard {
+    /// The TAP device that the card is connected to, in the network namespace of the thread that runs the guest.
+    pub tap: String,
+    /// The card's MAC address.
+    pub mac: String,
+    /// Whether the card offloads checksums and segmentation in both directions.
+    pub has_offloads: bool,
+}
+
+impl NetworkCard {
+    fn arguments(&self) -> [String; 4] {
+        let NetworkCard { tap, mac, has_offloads } = self;
+        // Without the virtio header, QEMU offers the guest no offloads (hw/net/virtio-net.c, `virtio_net_get_features`).
+        let header = if *has_offloads { "on" } else { "off" };
+        [
+            "-netdev".into(),
+            format!("tap,id=card,ifname={tap},script=no,downscript=no,vnet_hdr={header}"),
+            "-device".into(),
+            format!("virtio-net-pci,netdev=card,mac={mac},romfile="),
+        ]
+    }
 }
 
 /// A machine that ended without the command's exit code.
@@ -151,6 +178,7 @@ impl Guest {
             None => disk(&cache.root(self.release).display(), "snapshot=on,cache=unsafe"),
         });
         words.extend(disk(&format!("{kernel}/modules.ext4"), "readonly=on"));
+        words.extend(self.card.iter().flat_map(NetworkCard::arguments));
         words
     }
 

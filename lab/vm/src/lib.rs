@@ -13,6 +13,6 @@ mod package;
 
 pub use cache::{Cache, Release, build_once, folder_of_user};
 pub use each_release::test_on_each_release;
-pub use guest::{Guest, NoAnswer};
+pub use guest::{Guest, NetworkCard, NoAnswer};
 pub use machine::Machine;
 pub use package::{Suite, quiet};

@@ -47,6 +47,14 @@ fn main() -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     ensure!(Release::ALL.contains(&release), "Debian {release} has no kernel here; use --release 12 or 13");
-    let guest = Guest { release, folders, disk: None, modules, own_time, limit: Duration::from_secs(limit) };
+    let guest = Guest {
+        release,
+        folders,
+        disk: None,
+        card: None,
+        modules,
+        own_time,
+        limit: Duration::from_secs(limit),
+    };
     Ok(ExitCode::from(u8::try_from(guest.run(&cache, &command)?).unwrap_or(1)))
 }

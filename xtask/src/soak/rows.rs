@@ -66,6 +66,12 @@ const ROWS: &[Row] = &[
         .of("fast_path", "debian::a_short_lab")
         .needs(kernels::run),
     row(
+        "cached-virtio",
+        "the fast path between two virtual machines with virtio cards, with offloads on and off",
+    )
+    .of("fast_path", "virtio::two_machines")
+    .needs(kernels::run),
+    row(
         "withdrawn",
         "IPsec keys of a password that was replaced while no agent ran end, on Debian's kernels",
     )

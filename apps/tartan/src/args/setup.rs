@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use tartan_model::{Cidr, NetworkName};
-use tartan_objects::network::Preset;
+use tartan_objects::network::{FastPath, Preset};
 
 use crate::usage::preset;
 
@@ -30,6 +30,9 @@ pub(crate) struct Init {
     /// for weave]
     #[arg(long = "pool", value_name = "CIDR")]
     pub(crate) pools: Vec<Cidr>,
+    /// Whether nodes cache established flows: auto, which relaxes conntrack's TCP checks on each node, or off [default: auto]
+    #[arg(long, value_name = "MODE")]
+    pub(crate) fast_path: Option<FastPath>,
     /// The cluster's store; written to the agent's configuration [default: the store configured there, and gossip for weave]
     #[arg(long, value_name = "URL")]
     pub(crate) store: Option<String>,

@@ -1,6 +1,6 @@
 //! Activates the node's flow cache when its networks ask for it and nothing on the node rules it out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::FastPathStatus;
@@ -15,7 +15,7 @@ use crate::reply::error_chain;
 
 /// The longest time between two checks of the conntrack settings, and until other programs' changed rules are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Reading other programs' rules takes at most one part in so many of the time.
+/// Reading other programs' rules takes at most 1/`RULES_SHARE` of the agent's time.
 const RULES_SHARE: u32 = 100;
 /// The time until a failed activation is repeated. It doubles with each failure.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
@@ -28,6 +28,8 @@ pub(super) struct FastPathSync {
     /// The reason why the cache is inactive, or `None` if it is active.
     reason: Option<String>,
     usage: CacheUsage,
+    /// The links that have the cache.
+    attached: BTreeSet<IfName>,
     /// True if the desired state may have changed.
     is_stale: bool,
     checked_at: Instant,
@@ -58,8 +60,11 @@ struct LimitCheck {
 impl FastPathSync {
     pub(super) fn new(now: Instant) -> FastPathSync {
         FastPathSync {
-            reason: Some("the agent has not completed its initial sync".into()),
+            reason: Some(
+                "the initial sync is not complete; a previous agent's cache may still be in use".into(),
+            ),
             usage: CacheUsage::default(),
+            attached: BTreeSet::new(),
             is_stale: true,
             checked_at: now,
             due: None,
@@ -75,6 +80,10 @@ impl FastPathSync {
 
     pub(super) fn is_active(&self) -> bool {
         self.reason.is_none()
+    }
+
+    pub(super) fn is_attached_to(&self, link: &IfName) -> bool {
+        self.attached.contains(link)
     }
 
     /// Records that a network, the uplink or a pod has changed.
@@ -110,6 +119,7 @@ impl FastPathSync {
             // Removing the cache cannot fail.
             kernel.set_fast_path(None).ok();
             self.usage = CacheUsage::default();
+            self.attached.clear();
         } else if self.reason.is_some() {
             self.refresh(kernel, false, now);
         }
@@ -138,7 +148,7 @@ impl FastPathSync {
                 self.hold_back_new_pods(&mut setup, now);
             }
             let pause = self.failure.as_ref().map_or(FIRST_RETRY, |last| (last.pause * 2).min(LAST_RETRY));
-            let error = kernel.set_fast_path(Some(&setup)).err();
+            let error = kernel.set_fast_path(Some(&setup)).map(|links| self.attached = links).err();
             self.failure = error.map(|error| Failure { message: error_chain(&error), at: now, pause });
         }
         let Some(Failure { message, at, pause }) = &self.failure else { return Ok(()) };

@@ -452,6 +452,11 @@ impl KernelView {
         self.fast_path.status()
     }
 
+    /// Returns true if the flow cache is attached to a link.
+    pub(crate) fn caches(&self, link: &IfName) -> bool {
+        self.fast_path.is_attached_to(link)
+    }
+
     /// Whether packets within a bridge pass the hooks of IP.
     pub(crate) fn filters_bridged_packets(&self) -> bool {
         self.filters_bridged_packets

@@ -172,11 +172,11 @@ pub trait NodeKernel: Dataplane {
     /// When the kernel cannot be read.
     fn foreign_chains(&mut self) -> Result<&[ForeignChain], KernelError>;
 
-    /// Attaches the flow cache to these links, and removes it from all others.
+    /// Attaches the flow cache to these links, and removes it from all others. Returns the links that have it.
     ///
     /// # Errors
     /// Fails if the node cannot use the cache, which is the default for simulated kernels.
-    fn set_fast_path(&mut self, _setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+    fn set_fast_path(&mut self, _setup: Option<&FastPathSetup>) -> Result<BTreeSet<IfName>, FastPathError> {
         Err(FastPathError::Unsupported(None))
     }
 
@@ -353,7 +353,7 @@ impl NodeKernel for Kernel {
         Kernel::foreign_chains(self)
     }
 
-    fn set_fast_path(&mut self, setup: Option<&FastPathSetup>) -> Result<(), FastPathError> {
+    fn set_fast_path(&mut self, setup: Option<&FastPathSetup>) -> Result<BTreeSet<IfName>, FastPathError> {
         Kernel::set_fast_path(self, setup)
     }
 

@@ -59,8 +59,8 @@ impl View<'_> {
         Ok(told)
     }
 
-    /// Returns true if this node's flow cache forwards a connection. The sleeve, Open vSwitch, IPsec without VXLAN and connections to the node
-    /// itself always take the kernel's path.
+    /// Returns true if this node's flow cache forwards a connection. The sleeve, Open vSwitch, IPsec without VXLAN and
+    /// connections to the node itself always take the kernel's path.
     fn is_cached(&self, asked: &Explain, told: &Explanation) -> bool {
         let world = self.state.world();
         let ends = [told.from, told.to];
@@ -72,11 +72,11 @@ impl View<'_> {
             Some(Path::Vxlan) => query::datapath(world).is_none(),
             None => true,
         };
-        self.kernel.fast_path().active
-            && [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&asked.protocol.0)
+        [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&asked.protocol.0)
             && has_path
             && local.peek().is_some()
-            && local.all(|address| query::has_fast_path(world, address))
+            && local
+                .all(|address| query::pod_link(world, address).is_some_and(|link| self.kernel.caches(link)))
     }
 
     /// Returns a hint if the path between this node and the node of an end loses some packets.

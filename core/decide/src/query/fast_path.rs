@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use tartan_dataplane::FastPathSetup;
-use tartan_model::Path;
+use tartan_model::{IfName, Path};
 use tartan_objects::network::{FastPath, Network, VxlanDriver};
 use tartan_paths::vxlan_device;
 use thiserror::Error;
@@ -15,7 +15,7 @@ use crate::World;
 pub enum NoFastPath {
     #[error("no network sets `fastPath: auto`")]
     Off,
-    #[error("it needs connection tracking, which only `masquerade: true` or `policy: true` enables")]
+    #[error("it needs connection tracking, but no network sets `masquerade: true` or `policy: true`")]
     Untracked,
 }
 
@@ -49,9 +49,8 @@ pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
     })
 }
 
-/// Returns true if an address belongs to a pod on this node whose network sets `fastPath: auto`.
-pub fn has_fast_path(world: &World, address: IpAddr) -> bool {
-    let pod = world.workloads.endpoints().find(|attached| attached.endpoint.addresses.contains(&address));
-    let network = pod.and_then(|pod| world.networks.get(&pod.endpoint.network));
-    network.is_some_and(|network| network.fast_path == FastPath::Auto)
+/// Returns the host end of the link of the local pod that has an address.
+pub fn pod_link(world: &World, address: IpAddr) -> Option<&IfName> {
+    let mut endpoints = world.workloads.endpoints().map(|attached| &attached.endpoint);
+    endpoints.find(|pod| pod.addresses.contains(&address)).map(|pod| &pod.link)
 }

@@ -1,5 +1,7 @@
 //! The setting `spec.fastPath` of a ClusterNetwork.
 
+use std::str::FromStr;
+
 use serde::{Deserialize, Serialize};
 use tartan_model::NotServed;
 
@@ -27,10 +29,19 @@ impl TryFrom<Written> for FastPath {
     fn try_from(written: Written) -> Result<FastPath, NotServed> {
         match written {
             Written::Flag(false) => Ok(FastPath::Off),
-            Written::Word(word) if word == "off" => Ok(FastPath::Off),
-            Written::Word(word) if word == "auto" => Ok(FastPath::Auto),
-            Written::Word(word) => Err(NotServed::new("fastPath", &word, "auto or off")),
-            Written::Flag(true) => Err(NotServed::new("fastPath", "true", "auto or off")),
+            Written::Flag(true) => "true".parse(),
+            Written::Word(word) => word.parse(),
+        }
+    }
+}
+
+impl FromStr for FastPath {
+    type Err = NotServed;
+    fn from_str(word: &str) -> Result<FastPath, NotServed> {
+        match word {
+            "auto" => Ok(FastPath::Auto),
+            "off" => Ok(FastPath::Off),
+            _ => Err(NotServed::new("fastPath", word, "auto or off")),
         }
     }
 }

@@ -16,3 +16,4 @@ mod packets;
 mod pair;
 mod safety;
 mod testbed;
+mod virtio;

@@ -9,7 +9,7 @@ use tartan_model::Family;
 use tartan_scenarios::{Container, Lab, Probe, wait_until};
 
 use crate::pair::{Pair, TIMEOUT, stream};
-use crate::testbed::{CANAL, TARGET_PORT, Testbed, service};
+use crate::testbed::{CANAL, FLANNEL, TARGET_PORT, Testbed, service};
 
 const SETTINGS: [&str; 2] =
     ["netfilter/nf_conntrack_tcp_be_liberal", "netfilter/nf_conntrack_tcp_ignore_invalid_rst"];
@@ -45,21 +45,32 @@ fn a_network_that_is_off_leaves_the_node_alone() {
 }
 
 #[test]
-fn switching_off_removes_the_programs_and_keeps_guards_and_settings() {
-    let bed = Testbed::new(CANAL);
+fn switching_off_loses_no_packet_and_keeps_guards_and_settings() {
+    let bed = Testbed::new(FLANNEL);
+    let probe = Probe::start(&bed.a.netns, bed.c.address(Family::Ipv4), Duration::from_millis(1));
+    for _ in 0..3 {
+        bed.set("auto");
+        wait_until("the probes are cached", TIMEOUT, || bed.nodes().iter().all(|node| bed.hits(node) > 0));
+        bed.set("off");
+    }
+    let outcome = probe.finish();
+    assert!(outcome.lost.is_empty(), "{outcome:?}");
+    let filters = |link: &str, hook: &str| bed.n1.run(&format!("tc filter show dev {link} {hook}"));
+    for link in ["eth0", "tartan.1"] {
+        assert_eq!(filters(link, "ingress") + &filters(link, "egress"), "", "{link}");
+    }
     let link = bed.link_of(&bed.n1, &bed.a);
-    // Another program's qdisc stays.
-    bed.set("off");
-    bed.n2.run("tc qdisc add dev eth0 clsact");
-    bed.set("auto");
-    assert!(bed.n2.run("tc filter show dev eth0 egress").contains("tartan_to_up"));
-    bed.set("off");
-    assert!(!bed.n1.run("tc qdisc show dev eth0; tc qdisc show dev tartan.1").contains("clsact"));
-    assert!(bed.n2.run("tc qdisc show dev eth0").contains("clsact"));
-    assert_eq!(bed.n2.run("tc filter show dev eth0 ingress; tc filter show dev eth0 egress"), "");
-    assert_eq!(bed.n1.run(&format!("tc filter show dev {link} egress")), "");
-    assert!(bed.n1.run(&format!("tc filter show dev {link} ingress")).contains("tartan_pod"));
+    assert_eq!(filters(&link, "egress"), "");
+    assert!(filters(&link, "ingress").contains("tartan_pod"));
     assert_eq!(SETTINGS.map(|setting| bed.n1.sysctl(setting)), ["1", "1"]);
+}
+
+#[test]
+fn packets_in_the_sleeve_count_as_misses() {
+    let bed = Testbed::new("--preset canal --set paths=[sleeve]");
+    Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::DGRAM).exchange(50, 100);
+    let status = bed.status(&bed.n1);
+    assert!(status["hits"] == 0 && status["misses"].as_u64() >= Some(100), "{status}");
 }
 
 #[test]

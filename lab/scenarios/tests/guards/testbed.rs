@@ -155,7 +155,7 @@ impl Testbed {
         let pods = links.lines().filter_map(name).filter(|link| link.starts_with("tt"));
         let is_guarded = |link: &str| {
             let filters = self.lab.on_node("n1", &["tc", "filter", "show", "dev", link, "ingress"]);
-            filters.contains("direct-action")
+            filters.contains("tartan_pod")
         };
         pods.map(|link| {
             let guarded = is_guarded(&link);

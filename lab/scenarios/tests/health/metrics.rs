@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Write;
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -58,7 +59,7 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
     let lab = lab(&["--nodes", "2", "--pods", "1", "--family", "dual", "--set", "policy=true"]);
     all_work(&lab);
     // Counted at most once a minute, so it is there before anybody asks.
-    let _connection = connect_against_staged_policy(&lab);
+    let (_listener, mut connection) = connect_against_staged_policy(&lab);
     assert_eq!(exposed(&socket(&lab, "n1")), of_every_node());
     let open = get(&socket(&lab, "n1"), "/metrics", "application/openmetrics-text; version=1.0.0").1;
     assert!(open.ends_with("# EOF\n") && open.contains("# UNIT tartan_probe_rtt_seconds seconds"), "{open}");
@@ -94,7 +95,13 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
     lab.on_node("n1", &["sh", "-c", "echo 0 > /proc/sys/net/ipv4/ip_forward"]);
     let repairs = |metrics: &BTreeMap<String, f64>| sum(metrics, "tartan_repairs_total");
     wait_until("it is put right", TOLD, || repairs(&metrics(&lab, "n1")) >= repairs(&before) + 2.0);
-    let moved = metrics(&lab, "n1");
+    let mut moved = BTreeMap::new();
+    wait_until("the connection is cached", TOLD, || {
+        connection.write_all(b"data").expect("to write");
+        moved = metrics(&lab, "n1");
+        moved["tartan_fast_path_hits_total"] > before["tartan_fast_path_hits_total"]
+            && moved["tartan_fast_path_entries"] > 0.0
+    });
     let grows = [
         "tartan_probe_rtt_seconds_count",
         "tartan_probes_total",
@@ -108,6 +115,9 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_store_operations_total",
         "tartan_denied_packets_total",
         "tartan_policy_denied_packets_total",
+        "tartan_fast_path_hits_total",
+        "tartan_fast_path_misses_total",
+        "tartan_fast_path_bytes_total",
         "process_cpu_seconds_total",
     ];
     for name in grows {
@@ -130,6 +140,9 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_store_connected",
         "tartan_store_revision",
         "tartan_policy_staged_denied_connections",
+        "tartan_fast_path_active",
+        "tartan_fast_path_entries",
+        "tartan_fast_path_capacity",
         "process_resident_memory_bytes",
         "process_open_fds",
         "process_start_time_seconds",

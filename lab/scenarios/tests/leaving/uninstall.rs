@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use nix::fcntl::{Flock, FlockArg};
@@ -97,6 +97,8 @@ fn with_the_agent_alive_and_pods_there() {
     assert_eq!(plan["pods"].as_array().map(Vec::len), Some(2), "{plan}");
     assert!(plan["kernel"].to_string().contains("link tartan.1"), "{plan}");
     assert!(plan["settings"].to_string().contains("net/ipv4/ip_forward"), "{plan}");
+    assert!(plan["kernel"].to_string().contains("fast path on eth0"), "{plan}");
+    assert!(plan["settings"].to_string().contains("nf_conntrack_tcp_be_liberal"), "{plan}");
     assert!(plan["files"].to_string().contains("10-tartan.conflist"), "{plan}");
     assert!(!plan["files"].to_string().contains("20-other.conflist"), "{plan}");
     let unconfirmed = host.uninstall(&[]);
@@ -114,6 +116,31 @@ fn with_the_agent_alive_and_pods_there() {
     assert_as_it_was(&before, &host);
     let again = host.uninstall(&["--yes"]);
     assert!(again.code == 0 && again.stdout.contains("Tartan is removed"), "{again:?}");
+    assert_as_it_was(&before, &host);
+}
+
+#[test]
+fn the_uplinks_qdisc_stays_if_another_program_added_it_or_uses_it() {
+    let lab = lab("routed");
+    let mut host = Host::new(&lab);
+    let tc = |host: &Host<'_>, words: &str| {
+        run_command(host.command(Path::new("tc")).args(words.split(' '))).ok().stdout
+    };
+    let install = |host: &mut Host<'_>| {
+        host.install();
+        assert!(tc(host, "filter show dev eth0 ingress").contains("tartan_uplink"));
+    };
+    install(&mut host);
+    tc(&host, "filter add dev eth0 ingress prio 5 u32 match u32 0 0");
+    host.uninstall(&["--yes"]).ok();
+    assert_eq!(host.ended(), Some(0));
+    let filters = tc(&host, "filter show dev eth0 ingress");
+    assert!(filters.contains("u32") && !filters.contains("tartan"), "{filters}");
+
+    tc(&host, "filter del dev eth0 ingress");
+    let before = host.seen();
+    install(&mut host);
+    host.uninstall(&["--yes"]).ok();
     assert_as_it_was(&before, &host);
 }
 

@@ -260,6 +260,7 @@ fn the_service_works_under_systemd() {
         release: Release::Bookworm,
         folders: vec![package.path().into(), old.path().into()],
         disk: Some(disk.clone()),
+        card: None,
         modules: Vec::new(),
         own_time: false,
         limit,

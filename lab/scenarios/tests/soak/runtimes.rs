@@ -322,6 +322,7 @@ fn survive_reboot(release: Release, engines: &[Engine]) {
             release,
             folders: vec![package.path().into()],
             disk: Some(disk.clone()),
+            card: None,
             modules: Vec::new(),
             own_time: false,
             limit: BOOT,

@@ -145,13 +145,16 @@ impl StoreRecovery {
     /// The changes that follow for entries that are known from memory only: a node that is gone takes its endpoints along, and a
     /// tombstone its object.
     pub(super) fn consequences(&self, change: &Change) -> Vec<Change> {
-        let is_put = matches!(change, Change::Put(_));
-        let gone = match EntryKey::parse(change.key()) {
-            Some(EntryKey::Node(id)) if !is_put => EntryKey::endpoints_of(id),
-            Some(EntryKey::Deleted(object)) if is_put => EntryKey::Object(object).to_string(),
+        let is_meant: Box<dyn Fn(&str) -> bool> = match (EntryKey::parse(change.key()), change) {
+            (Some(EntryKey::Node(id)), Change::Delete { .. }) => {
+                let endpoints = EntryKey::endpoints_of(id);
+                Box::new(move |key| key.starts_with(&endpoints))
+            }
+            (Some(EntryKey::Deleted(object)), Change::Put(_)) => Box::new(move |key| {
+                EntryKey::parse(key).and_then(EntryKey::into_object).as_ref() == Some(&object)
+            }),
             _ => return Vec::new(),
         };
-        let is_meant = |key: &str| if is_put { key == gone } else { key.starts_with(&gone) };
         let lost = self.remembered.iter().filter(|(key, older)| older.is_none() && is_meant(key));
         lost.map(|(key, _)| Change::Delete { key: key.to_string(), revision: Revision(0) }).collect()
     }
@@ -263,13 +266,7 @@ impl StoreRecovery {
 
     /// Whether the store says that an object was deleted after the state that is known of it.
     fn was_deleted(&self, key: &str, deleted: &[Entry]) -> bool {
-        let object = match EntryKey::parse(key) {
-            Some(EntryKey::Object(object)) => object,
-            Some(EntryKey::EgressToNode(network) | EntryKey::Transport(network)) => {
-                ObjectKey::network(&network)
-            }
-            _ => return false,
-        };
+        let Some(object) = EntryKey::parse(key).and_then(EntryKey::into_object) else { return false };
         let tombstone = EntryKey::Deleted(object).to_string();
         let known = self.known.get(key).map_or(Revision(0), |known| known.revision);
         deleted.iter().any(|entry| entry.key == tombstone && entry.revision > known)
@@ -534,6 +531,18 @@ mod tests {
         list(&mut recovery, listing("b", 1, vec![]));
         let diff = list(&mut recovery, listing("b", 1, vec![word]));
         assert_eq!(diff.changes.iter().map(Change::key).collect::<Vec<_>>(), ["network/default"]);
+    }
+
+    #[test]
+    fn a_deleted_network_takes_its_transport_along() {
+        let mut recovery = agent();
+        recovery.note(&Change::Put(entry("transport/default", b"{}", 20)));
+        list(&mut recovery, listing("b", 1, vec![]));
+        let changes = recovery.consequences(&Change::Put(entry("deleted/default", b"", 2)));
+        assert_eq!(
+            changes.iter().map(Change::key).collect::<Vec<_>>(),
+            ["network/default", "transport/default"]
+        );
     }
 
     #[test]

@@ -377,7 +377,7 @@ impl Writer {
 
     /// Whether somebody deleted a network after the state that is known of it, in this store and not in an earlier one.
     fn was_deleted(&self, key: &str, known: Revision) -> Result<bool, StoreError> {
-        let Some(EntryKey::Object(object)) = EntryKey::parse(key) else { return Ok(false) };
+        let Some(object) = EntryKey::parse(key).and_then(EntryKey::into_object) else { return Ok(false) };
         let tombstone = self.store.get(&EntryKey::Deleted(object).to_string())?;
         Ok(tombstone.is_some_and(|tombstone| tombstone.revision > known))
     }

@@ -28,7 +28,7 @@ fn link_comes_up_with_its_classifier_and_a_removed_one_is_restored() {
         let rules = run_in_netns(scratch, &["nft", "list", "table", "inet", "tartan"]);
         assert!(!rules.contains("hook") && rules.contains("10.1.0.2"), "{rules}");
         for damage in [
-            ["tc", "qdisc", "del", "dev", LINK, "ingress"].as_slice(),
+            ["tc", "qdisc", "del", "dev", LINK, "clsact"].as_slice(),
             &["tc", "filter", "del", "dev", LINK, "ingress"],
         ] {
             run_in_netns(scratch, damage);
@@ -36,9 +36,9 @@ fn link_comes_up_with_its_classifier_and_a_removed_one_is_restored() {
             kernel.poll_events();
             assert_eq!(classifier(scratch).as_ref(), Some(&first), "{damage:?}");
         }
-        // Some earlier releases added a `clsact` qdisc to links.
-        run_in_netns(scratch, &["tc", "qdisc", "del", "dev", LINK, "ingress"]);
-        run_in_netns(scratch, &["tc", "qdisc", "add", "dev", LINK, "clsact"]);
+        // Some earlier releases added the qdisc `ingress` to links.
+        run_in_netns(scratch, &["tc", "qdisc", "del", "dev", LINK, "clsact"]);
+        run_in_netns(scratch, &["tc", "qdisc", "add", "dev", LINK, "ingress"]);
         assert_eq!(classifier(scratch), None);
         kernel.poll_events();
         assert_eq!(classifier(scratch), Some(first));

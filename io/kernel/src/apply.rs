@@ -174,6 +174,8 @@ impl Kernel {
         let (before, after) = steps.split_at(end);
         let mut answers = self.send_all(before);
         if !after.is_empty() {
+            // Cached flows also still use the old route.
+            self.fast_path.invalidate();
             sys::wait_rcu_grace_period();
             answers.extend(self.send_all(after));
         }

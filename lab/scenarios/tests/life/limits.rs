@@ -100,7 +100,9 @@ fn without_descriptors_a_pod_is_to_come_again_later() {
         run_command(Command::new("prlimit").args(["--pid", &agent.to_string(), &limit])).ok();
     };
     // One for the connection, and hardly one for the namespace that comes along.
-    limit(open + 1);
+    // The limit applies to the numbers of descriptors, which have gaps.
+    let is_free = |number: &usize| fs::symlink_metadata(format!("/proc/{agent}/fd/{number}")).is_err();
+    limit((0..=open).find(is_free).expect("a free number") + 1);
     let container = Container::make(&lab, "n1", 1);
     let (run, _) = container.call("ADD");
     assert_eq!(run.json()["code"], 11, "{run:?}");

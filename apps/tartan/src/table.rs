@@ -415,7 +415,10 @@ fn fast_path(status: &FastPathStatus) -> String {
         return format!("inactive: {reason}");
     }
     let share = status.hits.saturating_mul(100) / status.hits.saturating_add(status.misses).max(1);
-    format!("active, {share}% of packets cached, {} of {} entries used", status.entries, status.capacity)
+    let FastPathStatus { entries, capacity, skipped_links, .. } = status;
+    let except =
+        if skipped_links.is_empty() { String::new() } else { format!(" except on {}", list(skipped_links)) };
+    format!("active{except}, {share}% of packets cached, {entries} of {capacity} entries used")
 }
 
 fn uplink(uplink: &UplinkStatus) -> String {

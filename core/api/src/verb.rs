@@ -91,6 +91,8 @@ pub struct FastPathStatus {
     pub entries: u64,
     /// The maximum number of entries.
     pub capacity: u64,
+    /// The host interfaces of pods that should use the cache, but do not. The counters omit their packets.
+    pub skipped_links: Vec<IfName>,
 }
 
 /// Something that is not as it should be, or that a person should know.

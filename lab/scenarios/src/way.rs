@@ -62,17 +62,20 @@ pub enum Metric {
     RoundTrip,
     /// Microseconds until a connection is there, on one core.
     Connect,
+    /// Microseconds to connect, exchange a request and its response, and close, on one core.
+    ShortConnection,
 }
 
 impl Metric {
     /// All of them.
-    pub const ALL: [Metric; 6] = [
+    pub const ALL: [Metric; 7] = [
         Metric::OneStream,
         Metric::FourStreams,
         Metric::Cpu,
         Metric::Datagrams,
         Metric::RoundTrip,
         Metric::Connect,
+        Metric::ShortConnection,
     ];
 
     /// What it is, for people.
@@ -83,7 +86,8 @@ impl Metric {
             Metric::Cpu => "CPU time per GB",
             Metric::Datagrams => "64-byte UDP datagrams",
             Metric::RoundTrip => "TCP round trip",
-            Metric::Connect => "TCP connect",
+            Metric::Connect => "TCP handshake",
+            Metric::ShortConnection => "Connect, request and close",
         }
     }
 
@@ -93,7 +97,7 @@ impl Metric {
             Metric::OneStream | Metric::FourStreams => format!("{value:.1} Gbit/s"),
             Metric::Cpu => format!("{value:.2} s"),
             Metric::Datagrams => format!("{value:.0} k/s"),
-            Metric::RoundTrip | Metric::Connect => format!("{value:.1} µs"),
+            Metric::RoundTrip | Metric::Connect | Metric::ShortConnection => format!("{value:.1} µs"),
         }
     }
 
@@ -113,6 +117,7 @@ impl Way {
             Metric::Datagrams => self.datagrams(),
             Metric::RoundTrip => self.round_trip(),
             Metric::Connect => self.connect(),
+            Metric::ShortConnection => self.short_connection(),
         }
     }
 
@@ -223,6 +228,25 @@ impl Way {
         });
         let mut times: Vec<Duration> = times.join().expect("connections");
         accepting.join().expect("a listener");
+        quantile(&mut times, 0.5) * 1e3
+    }
+
+    /// Returns the microseconds of a connection with one request and one response. One thread has both ends.
+    fn short_connection(&self) -> f64 {
+        let ((listener, to), from) = (self.listen(), self.from.clone());
+        let timed = move |_| {
+            let (start, mut message) = (Instant::now(), [0; SMALL]);
+            let client = TcpStream::connect(to).expect("to connect");
+            let server = listener.accept().expect("a connection").0;
+            for (mut sender, mut receiver) in [(&client, &server), (&server, &client)] {
+                sender.write_all(&message).expect("to write");
+                receiver.read_exact(&mut message).expect("to read");
+            }
+            drop((server, client));
+            start.elapsed()
+        };
+        let times = on_core(CORE, move || inside(&from, || (0..CONNECTIONS).map(timed).collect()));
+        let mut times: Vec<Duration> = times.join().expect("connections");
         quantile(&mut times, 0.5) * 1e3
     }
 

@@ -1,6 +1,6 @@
 //! Activates the node's flow cache when its networks ask for it and nothing on the node rules it out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tartan_api::verb::FastPathStatus;
@@ -28,8 +28,8 @@ pub(super) struct FastPathSync {
     /// The reason why the cache is inactive, or `None` if it is active.
     reason: Option<String>,
     usage: CacheUsage,
-    /// The links that have the cache.
-    attached: BTreeSet<IfName>,
+    /// The links of the pods that should use the cache, and whether they do.
+    pod_links: BTreeMap<IfName, bool>,
     /// True if the desired state may have changed.
     is_stale: bool,
     checked_at: Instant,
@@ -39,7 +39,7 @@ pub(super) struct FastPathSync {
     /// The last failure to activate the cache.
     failure: Option<Failure>,
     /// The time from which each pod's link may have the cache. `None` until the first activation.
-    pods: Option<BTreeMap<IfName, Instant>>,
+    start_times: Option<BTreeMap<IfName, Instant>>,
 }
 
 struct Failure {
@@ -64,13 +64,13 @@ impl FastPathSync {
                 "the initial sync is not complete; a previous agent's cache may still be in use".into(),
             ),
             usage: CacheUsage::default(),
-            attached: BTreeSet::new(),
+            pod_links: BTreeMap::new(),
             is_stale: true,
             checked_at: now,
             due: None,
             limits: LimitCheck { obstacle: None, next_read: now, is_needed: false },
             failure: None,
-            pods: None,
+            start_times: None,
         }
     }
 
@@ -83,7 +83,7 @@ impl FastPathSync {
     }
 
     pub(super) fn is_attached_to(&self, link: &IfName) -> bool {
-        self.attached.contains(link)
+        self.pod_links.get(link) == Some(&true)
     }
 
     /// Records that a network, the uplink or a pod has changed.
@@ -119,7 +119,7 @@ impl FastPathSync {
             // Removing the cache cannot fail.
             kernel.set_fast_path(None).ok();
             self.usage = CacheUsage::default();
-            self.attached.clear();
+            self.pod_links.clear();
         } else if self.reason.is_some() {
             self.refresh(kernel, false, now);
         }
@@ -144,12 +144,17 @@ impl FastPathSync {
         }
         self.limits.obstacle.clone().map_or(Ok(()), Err)?;
         if self.failure.as_ref().is_none_or(|failure| now >= failure.at + failure.pause) {
+            self.pod_links = setup.pods.iter().map(|link| (link.clone(), false)).collect();
             if !kernel.is_guarded_by_programs() {
                 self.hold_back_new_pods(&mut setup, now);
             }
             let pause = self.failure.as_ref().map_or(FIRST_RETRY, |last| (last.pause * 2).min(LAST_RETRY));
-            let error = kernel.set_fast_path(Some(&setup)).map(|links| self.attached = links).err();
-            self.failure = error.map(|error| Failure { message: error_chain(&error), at: now, pause });
+            let attached = kernel.set_fast_path(Some(&setup));
+            for (link, has_cache) in &mut self.pod_links {
+                *has_cache = attached.as_ref().is_ok_and(|links| links.contains(link));
+            }
+            self.failure =
+                attached.err().map(|error| Failure { message: error_chain(&error), at: now, pause });
         }
         let Some(Failure { message, at, pause }) = &self.failure else { return Ok(()) };
         let (message, retry_at) = (message.clone(), *at + *pause);
@@ -159,7 +164,7 @@ impl FastPathSync {
 
     /// Removes the links from `setup` that were added less than [`PLUGIN_TIME`] ago.
     fn hold_back_new_pods(&mut self, setup: &mut FastPathSetup, now: Instant) {
-        let start = |link| match &self.pods {
+        let start = |link| match &self.start_times {
             Some(known) => known.get(link).copied().unwrap_or(now + PLUGIN_TIME),
             None => now,
         };
@@ -169,7 +174,7 @@ impl FastPathSync {
             setup.pods.remove(link);
             self.wake_at(*start);
         }
-        self.pods = Some(pods);
+        self.start_times = Some(pods);
     }
 
     fn wake_at(&mut self, time: Instant) {
@@ -186,6 +191,7 @@ impl FastPathSync {
             bytes,
             entries,
             capacity,
+            skipped_links: self.pod_links.keys().filter(|link| !self.is_attached_to(link)).cloned().collect(),
         }
     }
 }

@@ -452,7 +452,7 @@ impl KernelView {
         self.fast_path.status()
     }
 
-    /// Returns true if the flow cache is attached to a link.
+    /// Returns true if the flow cache is attached to a pod's link.
     pub(crate) fn caches(&self, link: &IfName) -> bool {
         self.fast_path.is_attached_to(link)
     }

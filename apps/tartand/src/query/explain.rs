@@ -73,6 +73,7 @@ impl View<'_> {
             None => true,
         };
         [Protocol::Tcp, Protocol::Udp].map(Protocol::number).contains(&asked.protocol.0)
+            && told.from != told.to
             && has_path
             && local.peek().is_some()
             && local

@@ -10,6 +10,10 @@ use crate::cluster::Members;
 use crate::query::{ClusterHealth, NetworkProposal, View};
 use crate::reply::failure;
 
+/// The changes of the kernel that are not rows, and therefore not steps of a plan.
+const FAST_PATH_EFFECTS: &str = "the fast path also relaxes conntrack's TCP checks on each node and adds the qdisc clsact to the \
+                                 uplink, until Tartan is uninstalled; cached packets bypass other programs' counters and rate limits";
+
 /// The cluster as it would be after a change, and what the change does to traffic.
 pub(crate) struct Assumption {
     pub(crate) after: Box<World>,
@@ -73,6 +77,9 @@ impl View<'_> {
         let (learned, obstacles) = self.routing.planned(world);
         rows.extend(learned);
         notes.extend(obstacles.into_iter().map(|obstacle| format!("BGP: {obstacle}")));
+        if query::fast_path(self.state.world()).is_err() && query::fast_path(world).is_ok() {
+            notes.push(FAST_PATH_EFFECTS.into());
+        }
         // Keys change with the peers' consent only.
         rows.extend(self.tunnel.planned());
         let steps = self.kernel.plan(&rows).iter().map(ToString::to_string).collect();

@@ -14,7 +14,7 @@ use crate::{operation, packets, safety};
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn a_short_lab_passes() {
-    let modules = ["br_netfilter", "esp4"];
+    let modules = ["br_netfilter", "tun"];
     let outcome = test_on_each_release("debian::inside", &[programs()], &modules, Duration::from_secs(1800));
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }

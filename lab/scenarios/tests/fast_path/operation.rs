@@ -199,7 +199,7 @@ fn killed_agents_lose_no_cached_packet() {
 }
 
 #[test]
-fn status_and_explain_report_the_cache() {
+fn status_explain_and_plan_report_the_cache() {
     let bed = Testbed::new(CANAL);
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::STREAM);
     wait_until("both directions have an entry", TIMEOUT, || {
@@ -212,9 +212,14 @@ fn status_and_explain_report_the_cache() {
     };
     assert_eq!(explain(&["p1", "p2:7000"]), true);
     assert!(bed.lab.verb("n1", &["explain", "p1", "p3:7000"]).ok().stdout.contains("fast path"));
-    for uncached in [&["p1", "p2:80"][..], &["node:n1", "p1:7000"], &["p2", "p4:7000"]] {
+    for uncached in [&["p1", "p2:80"][..], &["node:n1", "p1:7000"], &["p2", "p4:7000"], &["p1", "p1:7000"]] {
         assert_eq!(explain(uncached), false, "{uncached:?}");
     }
     bed.set("off");
     assert_eq!(explain(&["p1", "p2:7000"]), Value::Bool(false));
+    let (file, mut network) = (bed.lab.file("n1", "network.json"), bed.network());
+    network["spec"]["fastPath"] = "auto".into();
+    std::fs::write(&file, network.to_string()).unwrap();
+    let plan = bed.lab.ask("n1", &["plan", "-f", file.to_str().unwrap()]);
+    assert!(plan["notes"].to_string().contains("conntrack"), "{plan}");
 }

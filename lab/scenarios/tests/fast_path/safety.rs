@@ -225,6 +225,7 @@ fn a_pods_link_with_other_classifiers_is_not_cached() {
     pair.exchange(50, 100);
     assert_eq!(bed.hits(&bed.n1), before);
     assert_eq!(bed.lab.ask("n1", &["explain", "p1", "p2:7000"])["fast_path"], false);
+    assert!(bed.lab.verb("n1", &["status"]).ok().stdout.contains(&format!("active except on {link},")));
     assert!(
         bed.n1.run(&format!("tc filter show dev {link} ingress")).contains("tartan_pod"),
         "the guard is gone"

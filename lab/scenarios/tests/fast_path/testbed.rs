@@ -96,9 +96,13 @@ impl Testbed {
         apply(&self.lab, &policy.to_string());
     }
 
+    pub(crate) fn network(&self) -> Value {
+        self.lab.ask("n1", &["get", "clusternetwork", "default"])[0].take()
+    }
+
     /// Sets `spec.fastPath`.
     pub(crate) fn set(&self, value: &str) {
-        let mut network = self.lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
+        let mut network = self.network();
         network["spec"]["fastPath"] = value.into();
         apply(&self.lab, &network.to_string());
     }

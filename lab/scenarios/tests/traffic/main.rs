@@ -37,9 +37,9 @@ fn traffic() {
         "Pod traffic",
         &format!(
             "Traffic between pods on two nodes, relative to traffic between the hosts in the same round (median of {ROUNDS} rounds). \
-         Each TCP flow runs on one core. The presets have their default settings and no policies. The manual networks are made with \
+         Each TCP flow runs on one core. The presets have their default settings, which include the fast path, and no policies. The manual networks are made with \
          `ip`; they have no bridge, NAT, connection tracking or anti-spoofing. The row without NAT is the closest equivalent: it \
-         sets `attachment: routed` and `masquerade: false`."
+         sets `attachment: routed` and `masquerade: false`, and therefore has no fast path."
         ),
     );
     for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {

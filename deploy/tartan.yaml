@@ -577,6 +577,12 @@ spec:
                 # A bare `off` reaches the API server as the boolean.
                 x-kubernetes-preserve-unknown-fields: true
                 enum: ["off", preferred, required, false]
+              fastPath:
+                description: >-
+                  Whether nodes forward established flows through a cache in BPF: auto or off. A network without a value is off.
+                # A bare `off` reaches the API server as the boolean.
+                x-kubernetes-preserve-unknown-fields: true
+                enum: [auto, "off", false]
               serviceMesh:
                 description: Whether policies can match HTTP requests, which pod proxies check with the agent.
                 type: boolean

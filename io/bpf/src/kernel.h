@@ -113,6 +113,7 @@ struct net_device {
 	char name[16];
 	void *rx_handler;
 	struct Qdisc *qdisc;
+	const unsigned char *dev_addr;
 } from_btf;
 
 struct sk_buff {

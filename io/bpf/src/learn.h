@@ -62,6 +62,41 @@ always_inline int has_qdisc(struct __sk_buff *skb)
 	return kernel_field(qdisc, handle) != 0;
 }
 
+// Returns true if the frame is addressed to the pod behind a link. The link has the pod's MAC address with the last bit flipped.
+always_inline int is_for_pod(const struct net_device *link, const struct packet *packet)
+{
+	__u8 mac[6] __attribute__((aligned(2)));
+	bpf_probe_read_kernel(mac, sizeof(mac), kernel_field(link, dev_addr));
+	mac[5] ^= 1;
+	const __u16 *pod = (const void *)mac, *destination = (const void *)&packet->signature.macs;
+	return pod[0] == destination[0] && pod[1] == destination[1] && pod[2] == destination[2];
+}
+
+// Returns true if the opposite direction of the packet's flow is cached, and arrives on the packet's link.
+always_inline int replies_on_link(struct __sk_buff *skb, const struct packet *packet)
+{
+	struct tuple reversed;
+	struct place place;
+	reverse(&packet->signature.tuple, &reversed);
+	if (!locate(&reversed, &place))
+		return 0;
+	__u32 slot = find_slot(&place);
+	const struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
+	return entry && age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < LEASE_TICKS &&
+	       entry->flow.from == skb->ifindex && entry->flow.generation == settings.generation;
+}
+
+// Returns true unless the packet may be a copy on the wrong port. A bridge floods a frame for an unknown MAC address to all
+// ports, also to those without these programs, such as the sleeve's.
+noinline int leads_to_receiver(struct __sk_buff *skb, const struct packet *packet, enum link_kind kind)
+{
+	if (kind == UPLINK)
+		return 1;
+	const struct net_device *link = kernel_field((const struct sk_buff *)skb, dev);
+	int is_bridge_port = kernel_field(link, rx_handler) != NULL;
+	return !is_bridge_port || (kind == POD_LINK ? is_for_pod(link, packet) : replies_on_link(skb, packet));
+}
+
 // Records when datagrams took the kernel's path into a pod. The start of an unfinished wait is kept, so that the wait ends.
 always_inline void note_datagram(__u32 slot, struct action *action)
 {
@@ -125,7 +160,7 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	struct hint *hint = hint_of(&place, slot);
 	hint->tag = place.tag;
 	hint->expires = now >> TICK_SHIFT;
-	if (!is_wanted || !is_cacheable)
+	if (!is_wanted || !is_cacheable || !leads_to_receiver(skb, packet, kind))
 		return;
 	observation->slot = slot;
 	flow->expires = now + LEASE_NS;

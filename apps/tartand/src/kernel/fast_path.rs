@@ -144,15 +144,13 @@ impl FastPathSync {
         }
         self.limits.obstacle.clone().map_or(Ok(()), Err)?;
         if self.failure.as_ref().is_none_or(|failure| now >= failure.at + failure.pause) {
-            self.pod_links = setup.pods.iter().map(|link| (link.clone(), false)).collect();
             if !kernel.is_guarded_by_programs() {
                 self.hold_back_new_pods(&mut setup, now);
             }
             let pause = self.failure.as_ref().map_or(FIRST_RETRY, |last| (last.pause * 2).min(LAST_RETRY));
             let attached = kernel.set_fast_path(Some(&setup));
-            for (link, has_cache) in &mut self.pod_links {
-                *has_cache = attached.as_ref().is_ok_and(|links| links.contains(link));
-            }
+            let has_cache = |link: &IfName| attached.as_ref().is_ok_and(|links| links.contains(link));
+            self.pod_links = setup.pods.iter().map(|link| (link.clone(), has_cache(link))).collect();
             self.failure =
                 attached.err().map(|error| Failure { message: error_chain(&error), at: now, pause });
         }

@@ -253,7 +253,8 @@ fn lower_routed(choice: &EndpointChoice, address: IpAddr) -> [Row; 3] {
     ]
 }
 
-/// Returns the MAC address of the host end of the veth pair: the pod's address with the last bit flipped.
+/// Returns the MAC address of the host end of the veth pair: the pod's address with the last bit flipped. The flow
+/// cache relies on this (io/bpf/src/learn.h).
 pub(crate) fn host_mac(pod: Mac) -> Mac {
     let [a, b, c, d, e, f] = pod.bytes();
     Mac::from_bytes([a, b, c, d, e, f ^ 1])

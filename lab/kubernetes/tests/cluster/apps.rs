@@ -15,4 +15,9 @@ fn pods_reach_each_other_and_services_lead_to_them() {
     let pools = json!([{"cidr": PODS[0], "blockSize": 24}, {"cidr": PODS[1], "blockSize": 64}]);
     assert_eq!(cluster.network()["pools"], pools, "the pools are the cluster's ranges");
     run_applications(&cluster, std::env::var(REPLICAS).map_or(6, |pods| pods.parse().unwrap()));
+    let status = cluster.json(&["tartan", "status"]);
+    for node in ["n1", "n2"] {
+        let fast_path = &status[node]["fast_path"];
+        assert!(fast_path["active"] == true && fast_path["hits"].as_u64() > Some(0), "{node}: {fast_path}");
+    }
 }

@@ -9,6 +9,8 @@ use crate::host::Host;
 use crate::pair::Pair;
 use crate::testbed::{BRIDGED_CANAL, CALICO, CANAL, FLANNEL, NODE_PORT, TARGET_PORT, Testbed, service};
 
+const OPEN_WEAVE: &str = "--preset weave --set encryption=off";
+
 /// Asserts that both families are cached between nodes and on one node.
 pub(crate) fn assert_pods_are_cached(bed: &Testbed) {
     for family in Family::ALL {
@@ -19,7 +21,7 @@ pub(crate) fn assert_pods_are_cached(bed: &Testbed) {
 
 #[test]
 fn both_families_are_cached_in_every_preset() {
-    for options in [CANAL, FLANNEL, CALICO, BRIDGED_CANAL, "--preset weave --set encryption=off"] {
+    for options in [CANAL, FLANNEL, CALICO, BRIDGED_CANAL, OPEN_WEAVE] {
         assert_pods_are_cached(&Testbed::new(options));
     }
 }
@@ -38,6 +40,22 @@ fn both_families_are_cached_with_nftables_guards() {
     bed.lab.wait_until_healthy(&["n1", "n2"]);
     bed.wait_for_pod_links();
     assert_pods_are_cached(&bed);
+}
+
+/// The only other port with the cache is the link of the pod `a` in the first case, and the VXLAN device in the second.
+#[test]
+fn flooded_frames_reach_a_pod_without_the_cache() {
+    for options in [BRIDGED_CANAL, OPEN_WEAVE] {
+        let bed = Testbed::new(options);
+        let link = bed.link_of(&bed.n1, &bed.b);
+        bed.n1.run(&format!(
+            "tc filter add dev {link} ingress prio 5 bpf bytecode '1,6 0 0 0'
+             ip link set {link} type bridge_slave learning off fdb_flush"
+        ));
+        assert_eq!(bed.status(&bed.n1)["skipped_links"], json!([link]));
+        let client = if options == OPEN_WEAVE { &bed.a } else { &bed.c };
+        Pair::open(client, &bed.b, Family::Ipv4, Type::DGRAM).exchange(50, 100);
+    }
 }
 
 #[test]

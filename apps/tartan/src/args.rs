@@ -1,10 +1,12 @@
 //! What can be typed.
 
+mod flows;
 mod policy;
 mod setup;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +25,7 @@ use crate::output::Output;
 use crate::suggest::did_you_mean;
 use crate::usage::Usage;
 
+pub(crate) use flows::{FlowsArgs, SuggestArgs, UiArgs, UnusedArgs};
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
 pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
 
@@ -65,7 +68,7 @@ pub(crate) struct Shared {
     /// The agent's socket [env: TARTAN_SOCKET] [default: /run/tartan/tartand.sock]
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
-    /// Query an agent in this lab; requires --node
+    /// Query an agent in this lab; most commands require --node
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "LAB")]
     pub(crate) lab: Option<String>,
     /// The lab node whose agent to query
@@ -133,6 +136,10 @@ HTTP requests that a pod's proxy denied have their own table on the server's nod
         #[arg(long, conflicts_with = "follow")]
         staged: bool,
     },
+    /// List the pods' connections, with verdicts and bytes
+    Flows(FlowsArgs),
+    /// Serve a live map of the cluster's traffic to a browser
+    Ui(UiArgs),
     /// Show whether a connection works, and which rule decides
     ///
     /// The exit code is 1 if it is denied or known not to work, and 2 if SRC or DST is unknown.
@@ -169,7 +176,7 @@ HTTP requests that a pod's proxy denied have their own table on the server's nod
     },
     /// Show the effects of a change without making it
     Plan(PlanArgs),
-    /// Check policies, or graph the allowed connections
+    /// Check, graph or suggest policies
     #[command(after_help = "Examples:\n  tartan policy lint\n  tartan policy graph --svg policies.svg")]
     Policy {
         /// What to do
@@ -581,13 +588,29 @@ pub(crate) fn socket_in_lab(lab: &str, node: &str) -> Result<PathBuf, Usage> {
     let of_node = folder.join(part(node)?.as_str());
     // Without the right to look, the connection reports that.
     if of_node.try_exists().is_ok_and(|exists| !exists) && folder.is_dir() {
-        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-        let nodes = entries.filter(|entry| entry.path().join("tartand.toml").exists());
-        let nodes: BTreeSet<String> =
-            nodes.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        let nodes = nodes_of_lab(lab).unwrap_or_default();
         return Err(Usage(format!("lab {lab} has no node {node}{}", did_you_mean(node, nodes))));
     }
     Ok(of_node.join("tartand.sock"))
+}
+
+/// Returns the names of a lab's nodes.
+pub(crate) fn nodes_of_lab(lab: &str) -> Result<BTreeSet<String>, Usage> {
+    let name = lab.parse::<NetworkName>().map_err(|error| Usage(error.to_string()))?;
+    let entries =
+        fs::read_dir(Path::new(tartan_rpc::LABS).join(name.as_str())).map_err(|error| {
+            match error.kind() {
+                ErrorKind::NotFound => {
+                    Usage(format!("there is no lab {lab}; `tartan lab list` lists the labs"))
+                }
+                _ => Usage(format!("cannot read lab {lab}: {error}; run the command as root")),
+            }
+        })?;
+    // Without the right to look into a directory, the connection to its agent reports that.
+    let nodes = entries.flatten().filter(|entry| {
+        entry.path().is_dir() && entry.path().join("tartand.toml").try_exists().unwrap_or(true)
+    });
+    Ok(nodes.filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
 /// Reads an address as the prefix that holds nothing else.

@@ -12,6 +12,7 @@ use tartan_api::verb::ClusterEndpointRow;
 use tartan_objects::object::{Object, ObjectKind, PolicyObjectKind};
 
 use crate::kubectl::AgentPod;
+use crate::ssh::SshHost;
 use crate::waiting::waiting_for;
 
 /// How long an answer may take.
@@ -27,6 +28,8 @@ pub(crate) enum Agent {
     Socket(PathBuf),
     /// The one of a node in Kubernetes.
     Pod(AgentPod),
+    /// The one of another machine.
+    Ssh(SshHost),
 }
 
 impl Agent {
@@ -52,6 +55,7 @@ impl Agent {
         match self {
             Agent::Socket(socket) => format!("at {}", socket.display()),
             Agent::Pod(pod) => format!("of node {}", pod.node),
+            Agent::Ssh(host) => format!("of {host}"),
         }
     }
 
@@ -145,6 +149,7 @@ impl Agent {
         match self {
             Agent::Socket(socket) => Ok(tartan_rpc::call(socket, request, None, TIMEOUT)?),
             Agent::Pod(pod) => pod.call(request),
+            Agent::Ssh(host) => host.call(request),
         }
     }
 }

@@ -1,13 +1,12 @@
 //! `kubectl tartan`: the same verbs for the nodes of a Kubernetes cluster, from a workstation.
 //!
 //! Each question goes by `kubectl exec` to the `tartan` in the pod of a node's agent, so that it takes the caller's own rights and
-//! no open port. This is the one part of the command line that starts a program, but for labs.
+//! no open port.
 
 mod absent;
 mod agents;
 
-use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use clap::{Arg, ArgMatches};
 use serde_json::Value;
@@ -54,23 +53,8 @@ impl Kubectl {
 
     /// Runs it, and returns what it prints.
     pub(crate) fn run(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>, Failure> {
-        let failure = |message| Failure { code: FailureCode::TryAgain, message };
-        let mut command = Command::new("kubectl");
-        command.args(&self.flags).args(words);
-        let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let started = piped.spawn().and_then(|mut child| {
-            // One that ends before it has read everything says why.
-            if let Some(mut stdin) = child.stdin.take() {
-                let _ = stdin.write_all(input);
-            }
-            child.wait_with_output()
-        });
-        let output = started.map_err(|error| failure(format!("cannot run kubectl: {error}")))?;
-        if output.status.success() {
-            return Ok(output.stdout);
-        }
-        let verb = words.first().copied().unwrap_or_default();
-        Err(failure(format!("kubectl {verb}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+        let name = format!("kubectl {}", words.first().copied().unwrap_or_default());
+        crate::subprocess::output(Command::new("kubectl").args(&self.flags).args(words), input, &name)
     }
 
     /// Returns objects as JSON.

@@ -43,6 +43,7 @@ enum Verb {
     #[command(after_help = "\
 Examples:
   tartan lab up --nodes 5 --pods 1 --family dual
+  tartan lab up --demo                                 # traffic for `tartan ui`
   tartan lab up --store etcd --etcd-members 3
   tartan lab up --preset weave --nodes 5               # a mesh without a store
   tartan lab up --set attachment=routed --set vxlan.port=4789
@@ -112,6 +113,13 @@ Examples:
   tartan lab store wipe"
     )]
     Store(StoreVerb),
+    /// The process of a pod of the demo
+    #[command(hide = true)]
+    Demo {
+        /// The pod
+        #[arg(long)]
+        pod: PodName,
+    },
     /// The responder of a pod
     #[command(hide = true)]
     Respond {
@@ -124,8 +132,8 @@ Examples:
 #[derive(Debug, Args)]
 struct Up {
     /// The network's preset: flannel; canal, which adds network policy; calico, with BGP routing; or weave, one encrypted
-    /// segment over all nodes
-    #[arg(long, default_value = "flannel")]
+    /// segment over all nodes. With --demo, the default is canal
+    #[arg(long, default_value = "flannel", default_value_if("demo", "true", "canal"))]
     preset: String,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N")]
@@ -136,8 +144,8 @@ struct Up {
     /// Number of interfaces per node: eth0, eth1 and so on, each on separate subnets
     #[arg(long, default_value_t = 1, value_name = "N")]
     uplinks: u8,
-    /// Number of pods per node
-    #[arg(long, default_value_t = 2, value_name = "N")]
+    /// Number of pods per node. With --demo, the default is 0
+    #[arg(long, default_value_t = 2, default_value_if("demo", "true", "0"), value_name = "N")]
     pods: u32,
     /// The pods' IP families
     #[arg(long, value_enum, default_value_t = Families::Ipv4)]
@@ -154,6 +162,9 @@ struct Up {
     /// Set a field under `spec` of the ClusterNetwork; the value is YAML; can be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
+    /// Add a small shop in three namespaces, with policies, steady traffic and one denied client
+    #[arg(long)]
+    demo: bool,
     /// Keep a lab that fails to come up
     #[arg(long)]
     keep: bool,

@@ -4,6 +4,8 @@ mod documents;
 mod expected;
 mod graph;
 mod mesh_settings;
+pub(crate) mod suggest;
+pub(crate) mod unused;
 
 use std::path::PathBuf;
 

@@ -5,6 +5,7 @@ mod calico;
 mod denied;
 mod explain;
 mod fields;
+mod flows;
 mod forecast;
 mod layout;
 mod mesh;
@@ -31,6 +32,7 @@ use layout::{flowed, when};
 
 pub(crate) use denied::{DeniedLines, denied};
 pub(crate) use explain::explanation;
+pub(crate) use flows::{flow_header, flow_line};
 pub(crate) use forecast::{ending, ports};
 pub(crate) use layout::Layout;
 pub(crate) use mesh::mesh;
@@ -402,6 +404,9 @@ pub(crate) fn status(status: &Status) -> String {
     rows.push(row("pods", format!("{}, guarded by {guards}", status.endpoints)));
     rows.push(row("policies", status.policies));
     rows.extend(status.fast_path.iter().map(|status| row("fast path", fast_path(status))));
+    let flow_log_problem =
+        status.flow_log.iter().filter(|log| log.enabled).filter_map(|log| log.reason.as_ref());
+    rows.extend(flow_log_problem.map(|reason| row("flow log", format!("inactive: {reason}"))));
     if !status.name_servers.is_empty() {
         rows.push(row("names", format!("*.tartan at {}", list(&status.name_servers))));
     }

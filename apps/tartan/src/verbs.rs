@@ -27,8 +27,8 @@ use crate::prompt::Prompt;
 use crate::table::{self, Rows};
 use crate::usage::Usage;
 use crate::{
-    apply, bundle, check, cluster, delete, explain, files, get, kubernetes, lab, mesh, node, pages, policy,
-    router, setup, uninstall,
+    apply, bundle, check, cluster, delete, explain, files, flows, get, kubernetes, lab, mesh, node, pages,
+    policy, router, setup, ui, uninstall,
 };
 
 /// How often `denied -f` looks.
@@ -40,7 +40,13 @@ const LOOK: Duration = Duration::from_secs(1);
 /// With what is wrong, where, and what to do.
 pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
     let Cli { shared, verb } = cli;
-    let prints_objects = matches!(verb, Verb::Get { .. } | Verb::Import { .. } | Verb::Manifest(_));
+    let prints_objects = matches!(
+        verb,
+        Verb::Get { .. }
+            | Verb::Import { .. }
+            | Verb::Manifest(_)
+            | Verb::Policy { verb: PolicyVerb::Suggest(_) }
+    );
     if shared.output == Output::Yaml && !prints_objects {
         return Err(Usage("-o yaml is for `get`, `import` and `manifest` only: use -o json".into()).into());
     }
@@ -66,6 +72,8 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         Verb::Denied { staged: true, .. } => staged(&shared)?,
         Verb::Denied { follow: false, .. } => denied(&shared)?,
         Verb::Denied { follow: true, .. } => follow_denied(&shared)?,
+        Verb::Flows(args) => return flows::run(&shared, args),
+        Verb::Ui(args) => ui::run(&shared, &args)?,
         Verb::Explain(args) => return explain::run(&shared, args),
         Verb::Macs => rows::<tartan_api::verb::MacRow>(&shared, &Request::Macs)?,
         Verb::Ipam => ipam(&shared)?,
@@ -275,7 +283,9 @@ fn denied(shared: &Shared) -> Result<()> {
 fn policies(shared: &Shared, verb: PolicyVerb) -> Result<ExitCode> {
     let agent = || agent(shared);
     match verb {
-        PolicyVerb::Lint { objects } => {
+        PolicyVerb::Suggest(args) => policy::suggest::run(shared, &args),
+        PolicyVerb::Lint { unused, .. } if unused.unused => policy::unused::run(shared, &unused),
+        PolicyVerb::Lint { objects, .. } => {
             let findings = policy::lint(agent, &objects)?;
             show(shared, &findings, || table::render(&findings))?;
             Ok(code(findings.is_empty()))

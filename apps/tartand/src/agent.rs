@@ -20,6 +20,7 @@ use crate::authorizer::Authorizer;
 use crate::cluster::{ClusterBackend, ClusterSync, Exit};
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
+use crate::flows::FlowLog;
 use crate::health::{HealthPublisher, Prober};
 use crate::installation::Installation;
 use crate::kernel::{Freshness, KernelSync, Needs, NodeKernel, UplinkConfig};
@@ -94,6 +95,7 @@ pub struct Agent<K> {
     health: HealthPublisher,
     tunnel: Tunnel,
     denials: DenialLog,
+    flows: FlowLog,
     installation: Installation,
     events: Events,
     metrics: Arc<Metrics>,
@@ -144,6 +146,7 @@ impl<K: NodeKernel> Agent<K> {
             health: HealthPublisher::new(now),
             tunnel: Tunnel::new(parts.tunnel, now),
             denials,
+            flows: FlowLog::new(),
             installation: parts.installation,
             events: parts.events,
             metrics: parts.metrics,
@@ -181,7 +184,9 @@ impl<K: NodeKernel> Agent<K> {
             for rtt in self.prober.poll(&mut self.state, &mut self.kernel, now) {
                 self.metrics.probe_rtt.observe(rtt.as_secs_f64());
             }
-            self.denials.poll(self.state.world(), now);
+            let denied = self.denials.poll(self.state.world(), now);
+            self.flows.poll(self.state.world(), now);
+            self.flows.record_denials(self.state.world(), &denied);
             if !is_tick_due && !self.state.is_dirty() {
                 continue;
             }
@@ -216,6 +221,7 @@ impl<K: NodeKernel> Agent<K> {
         self.kernel.register(&mut polls);
         self.prober.register(&mut polls);
         self.denials.register(&mut polls);
+        self.flows.register(&mut polls);
         polls.wait()
     }
 
@@ -266,6 +272,7 @@ impl<K: NodeKernel> Agent<K> {
             if self.kernel.settle_fast_path(self.state.world(), now) {
                 timer.skip();
             }
+            self.flows.settle(self.kernel.kernel(), self.state.world(), now);
             timer.lap("kernel");
             self.cluster.reconcile();
             let has_withdrawn = self.routing.has_withdrawn(now);
@@ -327,7 +334,8 @@ impl<K: NodeKernel> Agent<K> {
             self.state.check_journal();
         }
         if needs.denials {
-            self.denials.refresh(self.kernel.kernel_ref(), self.state.world(), now);
+            let denied = self.denials.refresh(self.kernel.kernel_ref(), self.state.world(), now);
+            self.flows.record_denials(self.state.world(), &denied);
         }
         if needs.memory {
             self.state.trim_heap_after_tick();
@@ -371,6 +379,7 @@ impl<K: NodeKernel> Agent<K> {
             prober: &self.prober,
             tunnel: &self.tunnel,
             denials: &self.denials,
+            flows: &self.flows,
             installation: &self.installation,
             now,
         };

@@ -38,9 +38,10 @@ impl DenialLog {
         }
     }
 
-    /// Takes in what was refused since the last time, and writes down what rules tell of. Never waits.
-    pub(crate) fn poll(&mut self, world: &World, now: Instant) {
-        let Ok(log) = &mut self.log else { return };
+    /// Takes in what was refused since the last time, and writes down what rules tell of. Never waits. Returns the denied packets.
+    pub(crate) fn poll(&mut self, world: &World, now: Instant) -> Vec<Denial> {
+        let mut denied = Vec::new();
+        let Ok(log) = &mut self.log else { return denied };
         let moment = now.duration_since(self.start);
         let (second, before) = self.lines;
         let mut written = if moment.as_secs() == second { before } else { 0 };
@@ -48,6 +49,7 @@ impl DenialLog {
         log.drain(|packet| {
             if !packet.is_logged {
                 self.heard.record(world, &packet, moment);
+                denied.push(packet);
                 if written < MOST_LINES
                     && let Some(line) = query::report_logged_for_peer(world, &packet)
                 {
@@ -64,14 +66,15 @@ impl DenialLog {
             .iter()
             .chain(&for_peers)
             .for_each(|line| info!("policy log: {line}"));
+        denied
     }
 
     /// Takes in all there is, and tries again to listen where another program did before.
-    pub(crate) fn refresh(&mut self, kernel: &impl NodeKernel, world: &World, now: Instant) {
+    pub(crate) fn refresh(&mut self, kernel: &impl NodeKernel, world: &World, now: Instant) -> Vec<Denial> {
         if self.log.is_err() {
             self.log = open(kernel);
         }
-        self.poll(world, now);
+        self.poll(world, now)
     }
 
     /// What was refused, by how long after [`DenialLog::start`].

@@ -10,6 +10,7 @@ pub mod containers;
 mod credentials;
 mod denials;
 pub mod event;
+mod flows;
 mod health;
 pub mod installation;
 pub mod kernel;

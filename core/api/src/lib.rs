@@ -9,6 +9,7 @@ pub mod conflist;
 pub mod container;
 pub mod docker;
 pub mod explain;
+pub mod flows;
 mod forecast;
 pub mod mesh;
 pub mod netavark;

@@ -6,6 +6,7 @@ use tartan_objects::object::{Object, ObjectKind};
 use thiserror::Error;
 
 use crate::explain::Explain;
+use crate::flows::{ConnectionKey, FlowQuery};
 use crate::request::{Add, Check, Del, Gc};
 
 /// Where the agent listens unless told otherwise.
@@ -42,6 +43,15 @@ pub enum Request {
     AllEndpoints,
     /// Answered by a list of [`crate::verb::DeniedRow`].
     Denied,
+    /// Reads the flow log. Answered by [`crate::flows::FlowReport`].
+    Flows(FlowQuery),
+    /// Evaluates the policies for many connections. Answered by [`crate::flows::Evaluation`].
+    Evaluate {
+        /// Objects to assume, which are not written.
+        objects: Vec<Object>,
+        /// The connections.
+        connections: Vec<ConnectionKey>,
+    },
     /// Probes every way to the peers, now. Answered by a list of [`crate::verb::CheckRow`].
     Probe {
         /// Only these peers; all if there is none.

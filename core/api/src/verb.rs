@@ -55,6 +55,9 @@ pub struct Status {
     /// The state of the flow cache. Older agents do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPathStatus>,
+    /// The state of the flow log. Older agents have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_log: Option<crate::flows::FlowLogStatus>,
     /// How many policies are in force.
     pub policies: usize,
     /// How many pod interfaces of other nodes it knows.

@@ -17,4 +17,6 @@ pub struct FastPathSetup {
     pub router_links: BTreeSet<IfName>,
     /// True if the cache may decapsulate VXLAN packets at the uplink. False if any network is encrypted.
     pub decapsulates: bool,
+    /// True if the flow log needs the bytes of each connection.
+    pub counts_bytes: bool,
 }

@@ -31,6 +31,7 @@ mod row;
 mod rows;
 mod step;
 mod strays;
+mod tracked;
 mod way_out;
 mod xfrm;
 
@@ -57,4 +58,5 @@ pub use rows::{Keyed, Rows};
 pub use step::{Step, StepError};
 pub use strays::{STRAY, TUNNEL_TAG, receiver_tag};
 pub use tartan_model::Protocol;
+pub use tracked::TrackedConnection;
 pub use xfrm::{EspKey, XFRM_REQID, XfrmKey, XfrmPolicy, XfrmRow, XfrmState};

@@ -164,6 +164,16 @@ pub enum SysctlKey {
     TcpIgnoreInvalidRst,
     /// `net.netfilter.nf_conntrack_tcp_timeout_established`, in seconds. Tartan only reads it.
     TcpTimeoutEstablished,
+    /// `net.netfilter.nf_conntrack_tcp_timeout_time_wait`, in seconds. Tartan only reads it.
+    TcpTimeoutTimeWait,
+    /// `net.netfilter.nf_conntrack_tcp_timeout_close`, in seconds. Tartan only reads it.
+    TcpTimeoutClose,
+    /// `net.netfilter.nf_conntrack_events`: 1 reports the start and the end of every connection.
+    ConntrackEvents,
+    /// `net.netfilter.nf_conntrack_acct`: 1 counts the bytes of new connections.
+    ConntrackAccounting,
+    /// `net.netfilter.nf_conntrack_timestamp`: 1 records when new connections begin and end.
+    ConntrackTimestamps,
 }
 
 impl SysctlKey {
@@ -184,6 +194,11 @@ impl SysctlKey {
             SysctlKey::TcpBeLiberal => "net/netfilter/nf_conntrack_tcp_be_liberal".into(),
             SysctlKey::TcpIgnoreInvalidRst => "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".into(),
             SysctlKey::TcpTimeoutEstablished => "net/netfilter/nf_conntrack_tcp_timeout_established".into(),
+            SysctlKey::TcpTimeoutTimeWait => "net/netfilter/nf_conntrack_tcp_timeout_time_wait".into(),
+            SysctlKey::TcpTimeoutClose => "net/netfilter/nf_conntrack_tcp_timeout_close".into(),
+            SysctlKey::ConntrackEvents => "net/netfilter/nf_conntrack_events".into(),
+            SysctlKey::ConntrackAccounting => "net/netfilter/nf_conntrack_acct".into(),
+            SysctlKey::ConntrackTimestamps => "net/netfilter/nf_conntrack_timestamp".into(),
         }
     }
 
@@ -211,7 +226,12 @@ impl SysctlKey {
             | SysctlKey::Ipv6Forward
             | SysctlKey::TcpBeLiberal
             | SysctlKey::TcpIgnoreInvalidRst
-            | SysctlKey::TcpTimeoutEstablished => None,
+            | SysctlKey::TcpTimeoutEstablished
+            | SysctlKey::TcpTimeoutTimeWait
+            | SysctlKey::TcpTimeoutClose
+            | SysctlKey::ConntrackEvents
+            | SysctlKey::ConntrackAccounting
+            | SysctlKey::ConntrackTimestamps => None,
         }
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub(crate) mod denials;
 pub(crate) mod explain;
 pub(crate) mod fast_path;
+pub(crate) mod flows;
 pub(crate) mod forecast;
 pub(crate) mod forwarding;
 pub(crate) mod outages;
@@ -35,6 +36,9 @@ pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::{explain, is_node_address, node_at};
 pub use fast_path::{NoFastPath, fast_path, pod_link};
+pub use flows::{
+    DeniedPacket, NoFlowLog, describe_connection, describe_denial, evaluate_connections, logged_ranges,
+};
 pub use forecast::{
     allowed_connections, ending_connections, is_group_address, lint_policies, skipped_groups,
     unmatched_selectors,

@@ -290,7 +290,7 @@ pub struct Endpoint {
     /// The interface's name in its namespace, if the runtime gave it another one than in the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inside: Option<IfName>,
-    /// When it was added, in milliseconds since 1970, where pods may move between nodes; else 0.
+    /// When it was added, in milliseconds since 1970. Older agents recorded 0 unless pods could move between nodes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since_ms: u64,
 }

@@ -140,6 +140,10 @@ pub struct Spec {
     /// new network records `auto`; one that has no value recorded is `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPath>,
+    /// Whether nodes record their pods' connections for `tartan flows` and `tartan ui` (docs/guides/flow-log.md). Default: a new
+    /// network records `true`; one that has no value recorded is `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flow_log: Option<bool>,
 }
 
 /// What a pod may send to its own node.
@@ -305,6 +309,8 @@ pub struct Network {
     pub service_mesh: bool,
     /// Whether its established flows may be cached.
     pub fast_path: FastPath,
+    /// Whether its pods' connections are recorded.
+    pub flow_log: bool,
 }
 
 /// What holds for one address range of a network, and not for all.
@@ -397,6 +403,7 @@ impl ClusterNetwork {
             encryption: spec.encryption.unwrap_or(preset.encryption()),
             service_mesh: spec.service_mesh.unwrap_or(false),
             fast_path: spec.fast_path.unwrap_or_default(),
+            flow_log: spec.flow_log.unwrap_or_default(),
         };
         network.check()?;
         Ok(network)
@@ -413,11 +420,13 @@ impl ClusterNetwork {
         self.size_blocks(stored.as_ref());
     }
 
-    /// Records the defaults of a new network: `fastPath: auto`, and `encryption: required` for `weave`. Keeps them when the same
-    /// file is applied again. Call it only where the network is written: a stored network without these values has older defaults.
+    /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, and `encryption: required` for `weave`. Keeps
+    /// them when the same file is applied again. Call it only where the network is written: a stored network without these values
+    /// has older defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
         let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
         self.spec.fast_path = self.spec.fast_path.or(recorded);
+        self.spec.flow_log = self.spec.flow_log.or(stored.map_or(Some(true), |stored| stored.spec.flow_log));
         let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
         let keeps = |stored: &ClusterNetwork| {
             is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)

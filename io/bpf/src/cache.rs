@@ -2,19 +2,22 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use libbpf_rs::{MapCore, MapFlags, MapHandle, ObjectBuilder};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::maps::handle_of;
-use crate::{BpfError, Classifier, Guards, Hook, log_libbpf, pod_link, to};
+use crate::{BpfError, CachedBytes, Classifier, Guards, Hook, log_libbpf, pod_link, to};
 
 static ALONE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/cache.bpf.o"));
 static WITH_GUARD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guarded_cache.bpf.o"));
 
 /// The key of a map with one element.
 const ONLY_KEY: [u8; 4] = [0; 4];
+/// The name of the map behind [`CachedBytes`].
+const CONNECTION_BYTES: &str = "connection_bytes";
 /// The unit and the length of a lease in the cache's index (flows.h).
 const TICK_SHIFT: u32 = 20;
 const LEASE_TICKS: u32 = 1_000_000_000 >> TICK_SHIFT;
@@ -39,6 +42,8 @@ pub struct CacheOptions {
     pub established_timeout: Duration,
     /// The index of the link on which the cache may decapsulate VXLAN packets.
     pub decapsulating_link: Option<u32>,
+    /// Counts each connection's bytes in [`CachedBytes`].
+    pub counts_bytes: bool,
 }
 
 /// The counters of a flow cache since it was loaded.
@@ -50,6 +55,8 @@ pub struct CacheUsage {
     pub misses: u64,
     /// The number of IP bytes that the cache forwarded.
     pub bytes: u64,
+    /// The number of packets that [`CachedBytes`] had no room for.
+    pub uncounted: u64,
     /// The number of entries with a running lease.
     pub entries: u64,
     /// The maximum number of entries.
@@ -73,17 +80,24 @@ pub struct FlowCache {
 
 impl FlowCache {
     /// Loads the programs with an empty cache, which is disabled until [`FlowCache::configure`]. With `guards`, the program
-    /// for a pod's ingress is also its guard, and shares their maps.
+    /// for a pod's ingress is also its guard, and shares their maps. `counters` are those of a previous cache, and are
+    /// set if there was none.
     ///
     /// # Errors
     /// Fails before Linux 6.1, without BTF or conntrack, and without the capabilities for BPF.
-    pub fn load(guards: Option<&mut Guards>) -> Result<FlowCache, BpfError> {
+    pub fn load(
+        guards: Option<&mut Guards>,
+        counters: &mut Option<CachedBytes>,
+    ) -> Result<FlowCache, BpfError> {
         log_libbpf();
         let (bytes, from_pod) =
             if guards.is_some() { (WITH_GUARD, pod_link::PROGRAM) } else { (ALONE, "tartan_from_pod") };
         let mut object = to("read the compiled programs", ObjectBuilder::default().open_memory(bytes))?;
         for mut map in object.maps_mut() {
-            if let Some(shared) = guards.as_ref().and_then(|guards| guards.maps.named(map.name())) {
+            let previous = counters.as_ref().filter(|_| map.name() == CONNECTION_BYTES).map(|it| &*it.0);
+            if let Some(shared) =
+                guards.as_ref().and_then(|guards| guards.maps.named(map.name())).or(previous)
+            {
                 to("share a BPF map", map.reuse_fd(shared.as_fd()))?;
             }
         }
@@ -102,6 +116,7 @@ impl FlowCache {
             generation: 0,
             seed: RandomState::new().hash_one(()) as u32,
         };
+        *counters = Some(CachedBytes(Arc::new(handle_of(&object, CONNECTION_BYTES)?)));
         if let Some(guards) = guards {
             guards.cached_pod_program = Some(cache.program(LinkRole::Pod, Hook::Ingress).id());
         }
@@ -150,8 +165,14 @@ impl FlowCache {
     fn write_settings(&mut self, generation: u32) -> Result<(), BpfError> {
         self.generation = generation;
         let timeout = i32::try_from(self.options.established_timeout.as_millis()).unwrap_or(i32::MAX);
-        let words =
-            [generation, timeout.cast_unsigned(), self.options.decapsulating_link.unwrap_or(0), self.seed];
+        let CacheOptions { decapsulating_link, counts_bytes, .. } = self.options;
+        let words = [
+            generation,
+            timeout.cast_unsigned(),
+            decapsulating_link.unwrap_or(0),
+            self.seed,
+            counts_bytes.into(),
+        ];
         let written =
             self.settings.update(&ONLY_KEY, words.map(u32::to_ne_bytes).as_flattened(), MapFlags::ANY);
         to("write the flow cache's settings", written)
@@ -178,6 +199,13 @@ impl FlowCache {
             (1..=LEASE_TICKS).contains(&u32::from_ne_bytes(*expires).wrapping_sub(now))
         };
         let entries = hints.iter().filter(is_leased).count() as u64;
-        Ok(CacheUsage { hits: sum(0), misses: sum(1), bytes: sum(2), entries, capacity: hints.len() as u64 })
+        Ok(CacheUsage {
+            hits: sum(0),
+            misses: sum(1),
+            bytes: sum(2),
+            uncounted: sum(3),
+            entries,
+            capacity: hints.len() as u64,
+        })
     }
 }

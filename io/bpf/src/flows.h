@@ -16,6 +16,7 @@ struct {
 	__u32 established_ms; // nf_conntrack_tcp_timeout_established
 	__u32 decapsulating_link; // the uplink's index, or 0 if only VXLAN devices may decapsulate
 	__u32 seed;
+	__u32 counts_bytes; // 1 while the flow log reads and frees `connection_bytes`
 } volatile settings SEC(".data.settings") = { 0 };
 
 enum { WAYS = 4, BUCKETS = 8192, ENTRIES = WAYS * BUCKETS, NO_SLOT = ENTRIES };
@@ -39,13 +40,14 @@ struct sender {
 struct action {
 	struct tuple tuple; // after NAT
 	__u64 first_learned, last_learned; // times of datagrams into a pod, until the flow has paused; otherwise 0
+	__u64 connection; // the key in `connection_bytes`, or 0
 	struct macs macs;
 	__u32 link, uplink;
 	__u32 mark, priority;
 	__u16 address_change; // the checksum of the new addresses minus that of the old ones
 	__u16 next_id; // of the outer IP header
-	__u8 delivery, hops, is_translated;
-	__u8 padding[3];
+	__u8 delivery, hops, is_translated, is_reply;
+	__u8 padding[2];
 	struct ethhdr outer_eth;
 	struct vxlan_headers outer;
 };
@@ -91,6 +93,20 @@ struct {
 	__type(key, __u32);
 	__type(value, struct index);
 } hints SEC(".maps");
+
+// The IP bytes that the cache has forwarded from a connection's client and from its server.
+struct bytes {
+	__u64 sent, received;
+};
+
+// An element is added at a connection's first cached packet, and the agent deletes it when conntrack forgets the connection.
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, 131072);
+	__type(key, __u64);
+	__type(value, struct bytes);
+} connection_bytes SEC(".maps");
 
 // The place of a flow in the table.
 struct place {
@@ -197,7 +213,7 @@ enum progress { FINISHED, AWAITS_EGRESS, LEARNED };
 
 // The state of one processor. The kernel forwards a packet in one call, so each processor observes one packet at a time.
 struct observation {
-	__u64 hits, misses, bytes; // read by the agent
+	__u64 hits, misses, bytes, uncounted; // read by the agent
 	__u32 count;
 	__u16 number;
 	__u8 progress;

@@ -152,7 +152,7 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	// The SYN-ACK is recorded, which makes up for the cost of these programs in a short connection.
 	int is_open = !packet->control || packet->control == SYN;
 	int is_cacheable = is_open && (is_wanted || (!packet->control && before->tuple.protocol == TCP)) &&
-			   refresh_connection(skb, &before->tuple, settings.established_ms);
+			   refresh_connection(skb, &before->tuple, settings.established_ms, &flow->action);
 	__u64 now = bpf_ktime_get_coarse_ns();
 	__u32 slot = claim_slot(&place, now);
 	if (slot == NO_SLOT)
@@ -223,7 +223,7 @@ noinline int update_reverse(struct __sk_buff *skb, const struct packet *packet, 
 		expire(&place, slot);
 	// `learn` sets the timeout for observed packets. Others arrive on links without the cache, also while the agent restarts.
 	if (packet->control & RST || (!packet->control && !is_observed))
-		refresh_connection(skb, &reversed, packet->control ? RESET_TIMEOUT_MS : settings.established_ms);
+		refresh_connection(skb, &reversed, packet->control ? RESET_TIMEOUT_MS : settings.established_ms, NULL);
 	return age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < MAX_REVERSE_AGE;
 }
 

@@ -4,6 +4,7 @@
 //! on each pod's link checks what the pod sends; programs at netfilter's hook `input` check packets to the node. The
 //! classifiers live as long as their link. Pins in a BPF file system keep the programs at the hook while no agent runs.
 
+mod bytes;
 mod cache;
 mod classifier;
 mod keys;
@@ -21,6 +22,7 @@ use libbpf_rs::{Link, NetfilterOpts, Object, ObjectBuilder, ProgramMut};
 use tartan_dataplane::ElementValue;
 use thiserror::Error;
 
+pub use crate::bytes::{CachedBytes, connection_id};
 pub use crate::cache::{CacheOptions, CacheUsage, FlowCache, LinkRole};
 pub use crate::classifier::{Classifier, Hook, Slot};
 pub use crate::maps::Denied;

@@ -119,13 +119,29 @@ always_inline int rewrite(struct __sk_buff *skb, const __u32 at, const struct pa
 	       !bpf_l4_csum_replace(skb, check, old_ports, new_ports, flags | sizeof(old_ports));
 }
 
-always_inline void count_hit(__u32 bytes)
+// Counts a packet for the flow log. Returns false if there is no room for its connection.
+always_inline int count_for_connection(const struct action *action, __u32 size)
+{
+	static const struct bytes none = {};
+	struct bytes *bytes = bpf_map_lookup_elem(&connection_bytes, &action->connection);
+	if (!bytes) {
+		bpf_map_update_elem(&connection_bytes, &action->connection, &none, BPF_NOEXIST);
+		if (!(bytes = bpf_map_lookup_elem(&connection_bytes, &action->connection)))
+			return 0;
+	}
+	__sync_fetch_and_add(action->is_reply ? &bytes->received : &bytes->sent, size);
+	return 1;
+}
+
+always_inline void count_hit(const struct action *action, __u32 size)
 {
 	struct observation *counters = this_processor();
-	if (counters) {
-		counters->hits++;
-		counters->bytes += bytes;
-	}
+	if (!counters)
+		return;
+	counters->hits++;
+	counters->bytes += size;
+	if (action->connection && !count_for_connection(action, size))
+		counters->uncounted++;
 }
 
 always_inline int send_through(struct __sk_buff *skb, const struct action *action, __u32 link)
@@ -141,7 +157,7 @@ noinline int deliver(struct __sk_buff *skb, const struct packet *packet, const s
 {
 	if (!rewrite(skb, 0, packet, action, is_congested))
 		return TC_ACT_SHOT;
-	count_hit(skb->len - ETH_SIZE);
+	count_hit(action, skb->len - ETH_SIZE);
 	if (action->delivery != INTO_POD)
 		return send_through(skb, action, action->link);
 	// A bridge port receives frames as PACKET_OTHERHOST.
@@ -170,7 +186,7 @@ noinline int encapsulate(struct __sk_buff *skb, const struct packet *packet, con
 	outer->ip.id = be16(action->next_id);
 	outer->ip.check = ~sum_of_header(&outer->ip);
 	outer->length = be16(size - IPV4_SIZE);
-	count_hit(inner_size);
+	count_hit(action, inner_size);
 	return send_through(skb, action, action->uplink);
 }
 

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -11,6 +11,7 @@ use std::time::Duration;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ACCEPT, ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -42,6 +43,37 @@ pub trait Handler: Send + Sync + 'static {
     /// The answer to a POST of this path. Status 405 refuses the method.
     fn post(&self, _path: &str, _body: &[u8]) -> Reply {
         Reply::text(405, "method not allowed; use GET\n")
+    }
+
+    /// Returns the answer to a request that must not be served. This method must not block.
+    fn refuse(&self, _head: &Head<'_>) -> Option<Reply> {
+        None
+    }
+
+    /// Returns the headers of every answer, with their names in lower case.
+    fn headers(&self) -> &'static [(&'static str, &'static str)] {
+        &[]
+    }
+}
+
+/// A request without its body.
+#[derive(Debug)]
+pub struct Head<'a>(&'a Parts);
+
+impl Head<'_> {
+    /// Returns the URL's path.
+    pub fn path(&self) -> &str {
+        self.0.uri.path()
+    }
+
+    /// Returns the URL's query, or an empty string.
+    pub fn query(&self) -> &str {
+        self.0.uri.query().unwrap_or_default()
+    }
+
+    /// Returns a header's value. It is empty if it is not ASCII.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.0.headers.get(name).map(|value| value.to_str().unwrap_or_default())
     }
 }
 
@@ -108,6 +140,14 @@ pub struct Serving {
     thread: Option<JoinHandle<()>>,
     /// Takes the socket's name away.
     _name: Option<SocketName>,
+    address: Option<SocketAddr>,
+}
+
+impl Serving {
+    /// Returns the address and port that a TCP server listens on.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
 }
 
 enum Bound {
@@ -145,6 +185,10 @@ pub fn serve_within(
             (Bound::Tcp(listener), None)
         }
     };
+    let address = match &bound {
+        Bound::Tcp(listener) => Some(listener.local_addr().map_err(bind)?),
+        Bound::Unix(_) => None,
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .enable_time()
@@ -166,7 +210,7 @@ pub fn serve_within(
     };
     let thread =
         thread::Builder::new().name("http".into()).stack_size(STACK).spawn(run).map_err(HttpError::Start)?;
-    Ok(Serving { stop: Some(stop), thread: Some(thread), _name: name })
+    Ok(Serving { stop: Some(stop), thread: Some(thread), _name: name, address })
 }
 
 impl Drop for Serving {
@@ -234,6 +278,10 @@ async fn answer(
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let path = head.uri.path().to_owned();
+    let headers = handler.headers();
+    if let Some(refusal) = handler.refuse(&Head(&head)) {
+        return Ok(response(refusal, headers));
+    }
     let reply = match head.method {
         Method::GET | Method::HEAD => {
             let accept = head.headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
@@ -246,13 +294,19 @@ async fn answer(
         },
         _ => Ok(Reply::text(405, "method not allowed; use GET\n")),
     };
-    Ok(response(reply.unwrap_or_else(|_| Reply::text(500, "the agent failed to respond; see its log\n"))))
+    Ok(response(
+        reply.unwrap_or_else(|_| Reply::text(500, "the agent failed to respond; see its log\n")),
+        headers,
+    ))
 }
 
-fn response(reply: Reply) -> Response<Full<Bytes>> {
+fn response(reply: Reply, headers: &[(&'static str, &'static str)]) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(reply.body)));
     *response.status_mut() = StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
+    for (name, value) in headers {
+        response.headers_mut().insert(*name, HeaderValue::from_static(value));
+    }
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
     }

@@ -2,6 +2,9 @@
 //!
 //! Message types and attributes are from linux/netfilter/nfnetlink_conntrack.h.
 
+mod events;
+mod table;
+
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::{
@@ -12,6 +15,9 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 use tartan_dataplane::Connection;
 use tartan_dataplane::policy::{Epoch, MARK_MASK};
+
+pub use events::{ConnectionEvents, FlowLogError};
+pub use table::ConnectionTable;
 
 use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages, ack_result};
@@ -282,32 +288,29 @@ impl Conntrack {
         read: &dyn Fn(&Message<'_>) -> Option<T>,
     ) -> Result<Vec<T>, KernelError> {
         for _ in 0..MAX_DUMP_ATTEMPTS {
-            if let Some(found) = self.try_dump(filter, read)? {
+            let mut found = Vec::new();
+            if self.dump(filter, &mut |message| found.extend(read(message)))? {
                 return Ok(found);
             }
         }
         Err(KernelError::DumpInterrupted)
     }
 
-    /// Makes one attempt at a dump. Returns `None` if concurrent changes interrupted it.
-    fn try_dump<T>(
-        &mut self,
-        filter: &Attributes,
-        read: &dyn Fn(&Message<'_>) -> Option<T>,
-    ) -> Result<Option<Vec<T>>, KernelError> {
+    /// Makes one attempt at a dump. Returns false if concurrent changes interrupted it.
+    fn dump(&mut self, filter: &Attributes, read: &mut dyn FnMut(&Message<'_>)) -> Result<bool, KernelError> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, filter);
         self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
-        let (mut found, mut interrupted) = (Vec::new(), false);
+        let mut interrupted = false;
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             for message in Messages(&self.buffer).filter(|message| message.sequence == self.sequence) {
                 interrupted |= message.flags & NLM_F_DUMP_INTR != 0;
                 if matches!(message.kind, NLMSG_DONE | NLMSG_ERROR) {
                     ack_result(&message).map_err(|source| refused("dump", source))?;
-                    return Ok((!interrupted).then_some(found));
+                    return Ok(!interrupted);
                 }
-                found.extend(read(&message));
+                read(&message);
             }
         }
     }

@@ -7,7 +7,7 @@ use std::mem;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use tartan_bpf::{BpfError, CacheOptions, CacheUsage, FlowCache, Guards, LinkRole};
+use tartan_bpf::{BpfError, CacheOptions, CacheUsage, CachedBytes, FlowCache, Guards, LinkRole};
 use tartan_dataplane::{FastPathSetup, LinkKind, Sysctl, SysctlKey};
 use tartan_model::IfName;
 use thiserror::Error;
@@ -60,6 +60,8 @@ pub(crate) struct Node<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct FastPath {
     cache: Option<FlowCache>,
+    /// The bytes of each connection, since the first cache was loaded.
+    pub(crate) bytes: Option<CachedBytes>,
     /// True if the cache's program for pods contains the guard.
     has_guard: bool,
     /// The links that the cache was attached to, or that refused it.
@@ -134,7 +136,7 @@ impl FastPath {
             Some(cache) => cache,
             none => {
                 self.has_guard = node.guards.is_some();
-                let loaded = FlowCache::load(node.guards.as_deref_mut());
+                let loaded = FlowCache::load(node.guards.as_deref_mut(), &mut self.bytes);
                 none.insert(loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?)
             }
         };
@@ -152,7 +154,11 @@ impl FastPath {
             uplink.and_then(|uplink| node.links.indexes().find(|(name, _)| *name == uplink));
         let established_timeout = node.prepare_conntrack()?;
         let decapsulating_link = decapsulating_link.map(|(_, index)| index);
-        Ok(cache.configure(CacheOptions { established_timeout, decapsulating_link })?)
+        Ok(cache.configure(CacheOptions {
+            established_timeout,
+            decapsulating_link,
+            counts_bytes: setup.counts_bytes,
+        })?)
     }
 
     /// The conntrack settings stay, because the connections that the cache has forwarded depend on them.

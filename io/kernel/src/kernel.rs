@@ -26,6 +26,7 @@ use crate::route_dependencies::RouteDependencies;
 use crate::routes::uses_owned_link;
 use crate::sysctl::{Settings, Watch};
 use crate::xfrm::Xfrm;
+use crate::{CachedBytes, ConnectionEvents, FlowLogError};
 use crate::{
     Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft,
     qdisc, tables,
@@ -459,6 +460,24 @@ impl Kernel {
     /// Fails if the counters cannot be read.
     pub fn fast_path_usage(&self) -> Result<CacheUsage, BpfError> {
         self.fast_path.usage()
+    }
+
+    /// Returns the bytes that the flow cache has forwarded for each connection, once it has been loaded.
+    pub fn cached_bytes(&self) -> Option<CachedBytes> {
+        self.fast_path.bytes.clone()
+    }
+
+    /// Makes conntrack report connections with their times and bytes, in the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot do that.
+    pub fn connection_events(&self) -> Result<ConnectionEvents, FlowLogError> {
+        ConnectionEvents::open(&self.settings)
+    }
+
+    /// Restores the sysctls that [`Kernel::connection_events`] has changed.
+    pub fn stop_connection_events(&self) {
+        ConnectionEvents::restore_sysctls(&self.settings);
     }
 
     /// Returns true if the result of [`Kernel::foreign_limit`] may have changed.

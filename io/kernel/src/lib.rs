@@ -49,7 +49,7 @@ use std::io;
 
 use thiserror::Error;
 
-pub use conntrack::{ClientLookup, forget_redirected};
+pub use conntrack::{ClientLookup, ConnectionEvents, ConnectionTable, FlowLogError, forget_redirected};
 pub use denials::DenialLog;
 pub use echo::{EchoSockets, IcmpMessage};
 pub use events::KernelEvents;
@@ -62,7 +62,7 @@ pub use netns::NetnsError;
 pub use nft::{Batch, ForeignLimit, Nftables, dropping_input_chains};
 pub use packet::PacketSocket;
 pub use rtnl::{Dump, Message, Messages, Refused, Request, Rtnl};
-pub use tartan_bpf::{BpfError, CacheUsage, Denied, FOLDER as PROGRAMS, Pins};
+pub use tartan_bpf::{BpfError, CacheUsage, CachedBytes, Denied, FOLDER as PROGRAMS, Pins};
 pub use tcp::TcpConnection;
 pub use usage::FdbUsage;
 

@@ -90,3 +90,22 @@ pub(crate) fn trim_memory() {
         libc::malloc_trim(0);
     }
 }
+
+/// Returns the number of messages that a socket has dropped because its receive buffer was full (linux/sock_diag.h).
+pub(crate) fn dropped_messages(socket: BorrowedFd<'_>) -> io::Result<u32> {
+    const SO_MEMINFO: i32 = 55;
+    const SK_MEMINFO_DROPS: usize = 8;
+    let mut values = [0_u32; SK_MEMINFO_DROPS + 1];
+    let mut size = size_of_val(&values) as libc::socklen_t;
+    // SAFETY: The kernel writes at most `size` bytes to `values`, and both outlive the call.
+    let read = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            SO_MEMINFO,
+            values.as_mut_ptr().cast(),
+            &raw mut size,
+        )
+    };
+    if read == 0 { Ok(values[SK_MEMINFO_DROPS]) } else { Err(io::Error::last_os_error()) }
+}

@@ -6,6 +6,7 @@
 
 pub mod agent;
 pub mod cni;
+pub mod demo;
 pub mod down;
 pub mod error;
 pub mod exec;

@@ -158,7 +158,7 @@ fn claim(lab: &LabName, new: &NewPod) -> Result<PodState> {
 fn make(lab: &LabName, pod: &PodState, programs: &Programs) -> Result<PodState> {
     let netns = wire::namespace(&lab.pod_netns(&pod.name))?;
     let addresses = cni::add(lab, pod, &Wishes::default())?;
-    start_responder(netns.as_fd(), &pod.name, programs)?;
+    start_server(netns.as_fd(), &pod.name, &["lab", "respond", "--pod", &pod.name.to_string()], programs)?;
     state::change(lab, |state| {
         if let Some(pod) = state.pods.iter_mut().find(|other| other.name == pod.name) {
             pod.addresses.clone_from(&addresses);
@@ -188,11 +188,16 @@ fn mac_of(netns: &OwnedFd) -> Result<Option<Mac>> {
     Ok(netns::run_in(netns.as_fd(), find)??)
 }
 
-/// Starts a pod's responder and waits until it listens.
-fn start_responder(netns: BorrowedFd<'_>, name: &PodName, programs: &Programs) -> Result<()> {
+/// Starts a server in a pod, as `tartan` with these arguments, and waits until it listens.
+pub(crate) fn start_server(
+    netns: BorrowedFd<'_>,
+    name: &PodName,
+    arguments: &[&str],
+    programs: &Programs,
+) -> Result<()> {
     let mut command = Command::new(programs.tartan());
     agent::without_our_settings(&mut command);
-    command.args(["lab", "respond", "--pod", &name.to_string()]).current_dir("/");
+    command.args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = spawn_in(netns, &mut command)?;
     let stdout = child.stdout.take().context("cannot read the test server's output")?;

@@ -51,11 +51,8 @@ impl Responder {
     pub fn bind(name: PodName) -> Result<Responder> {
         let mut responder =
             Responder { name, listeners: Vec::new(), datagrams: Vec::new(), callers: VecDeque::new() };
-        // That of IPv6 is of both families: IPv4 callers show up as mapped addresses (ipv6(7)).
-        let any: IpAddr =
-            if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
         for port in PORTS {
-            let address = SocketAddr::new(any, port);
+            let address = SocketAddr::new(any_address(), port);
             let listener =
                 TcpListener::bind(address).with_context(|| format!("cannot listen on {address}/tcp"))?;
             listener.set_nonblocking(true)?;
@@ -123,21 +120,25 @@ impl Caller {
 /// # Errors
 /// When a port is taken or the process cannot be cut loose from its terminal.
 pub fn run(name: PodName) -> Result<()> {
-    // Fails only for the leader of a process group, which is loose already.
+    detach(Responder::bind(name))?.serve()
+}
+
+/// Returns the address to listen on. IPv6's also accepts IPv4 clients, as mapped addresses (ipv6(7)).
+pub(crate) fn any_address() -> IpAddr {
+    if has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
+/// Reports to the parent process whether a server has started, and detaches from it.
+pub(crate) fn detach<T>(started: Result<T>) -> Result<T> {
+    // Fails only for the leader of a process group, which is detached already.
     nix::unistd::setsid().ok();
-    let responder = match Responder::bind(name) {
-        Ok(responder) => responder,
-        Err(error) => {
-            println!("{error:#}");
-            return Err(error);
-        }
-    };
+    let server = started.inspect_err(|error| println!("{error:#}"))?;
     println!("ready");
     let null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
     nix::unistd::dup2_stdin(&null)?;
     nix::unistd::dup2_stdout(&null)?;
     nix::unistd::dup2_stderr(&null)?;
-    responder.serve()
+    Ok(server)
 }
 
 fn answer(name: &PodName, caller: SocketAddr) -> String {

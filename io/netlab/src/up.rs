@@ -10,7 +10,7 @@ use anyhow::{Context, Error, Result, bail};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Applied;
-use tartan_model::{Family, NetworkName};
+use tartan_model::{Family, NetworkName, PodName};
 use tartan_objects::object::Object;
 
 use crate::down::{down, namespaces};
@@ -22,7 +22,7 @@ use crate::progress::Progress;
 use crate::state::{self, MAX_NODES, MAX_PODS, NodeState, State};
 use crate::store::LabStore;
 use crate::wire::Layout;
-use crate::{agent, cni, network, parallel, shared, wire};
+use crate::{agent, cni, demo, network, parallel, shared, wire};
 
 /// How many pods are made at once.
 const PODS_AT_ONCE: usize = 16;
@@ -61,6 +61,8 @@ pub struct Options {
     pub settings: Vec<String>,
     /// Whether a lab that fails is left as it is.
     pub keep: bool,
+    /// Whether to add the shop of [`crate::demo`].
+    pub demo: bool,
 }
 
 /// Brings a lab up, and waits until every agent is healthy and every pod there. One that fails or is interrupted is
@@ -111,7 +113,12 @@ fn check(options: &Options) -> Result<Object> {
         )));
     }
     options.store.check()?;
-    network::build(&options.preset, &options.families, &options.settings)
+    let network = network::build(&options.preset, &options.families, &options.settings)?;
+    let has_policy = matches!(&network, Object::ClusterNetwork(it) if it.resolve().is_ok_and(|it| it.policy));
+    if options.demo && !has_policy {
+        bail!(Usage("--demo needs network policy: use --preset canal, calico or weave".into()));
+    }
+    Ok(network)
 }
 
 /// Takes the name: of two that bring up the same lab at once, one makes the folder.
@@ -141,8 +148,10 @@ impl Building<'_> {
         self.make_nodes(&nodes)?;
         self.start_agents(&nodes, network)?;
         self.make_pods(&nodes)?;
+        let shop = self.make_demo(&nodes)?;
         // A pod may have brought its node a block, which the others have to hear of.
         self.wait_for_agents(&nodes, "waiting until every agent has learned of every pod")?;
+        demo::start(&self.options.lab, shop, self.programs)?;
         state::load(&self.options.lab)
     }
 
@@ -242,6 +251,9 @@ impl Building<'_> {
     fn make_pods(&self, nodes: &[NodeState]) -> Result<()> {
         let lab = &self.options.lab;
         let pods = self.pods(nodes)?;
+        if pods.is_empty() && self.options.demo {
+            return Ok(());
+        }
         self.progress.step(pods.len(), &format!("adding {} pods through the plugin", pods.len()));
         parallel::each(pods, PODS_AT_ONCE, |new| {
             self.interruption.check()?;
@@ -249,6 +261,16 @@ impl Building<'_> {
             self.progress.tick();
             Ok(())
         })
+    }
+
+    /// Returns the demo's pods, if the lab is to have them.
+    fn make_demo(&self, nodes: &[NodeState]) -> Result<Vec<PodName>> {
+        if !self.options.demo {
+            return Ok(Vec::new());
+        }
+        self.progress.step(1, "adding the demo's pods and policies");
+        let names: Vec<LabNode> = nodes.iter().map(|node| node.name.clone()).collect();
+        demo::build(&self.options.lab, &names, self.programs).inspect(|_| self.progress.tick())
     }
 
     /// `default/p1` on the first node, `default/p2` on the second, and round again.

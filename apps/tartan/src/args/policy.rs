@@ -9,6 +9,7 @@ use tartan_api::verb::GraphFocus;
 use tartan_model::{Name, PodName, ProtocolNumber};
 use tartan_objects::call::HttpRequest;
 
+use super::{SuggestArgs, UnusedArgs};
 use crate::lab::OneFamily;
 use crate::usage::Usage;
 
@@ -135,6 +136,7 @@ pub(crate) enum PolicyVerb {
 Examples:
   tartan policy lint
   tartan policy lint -f manifests/             # without an agent
+  tartan policy lint --unused --since 7d       # by the flow log
   kubectl get envoyfilter,authorizationpolicy,configmap,pod -A -o yaml | tartan policy lint -f -
 
 Rules are checked against the pods that exist now, or against the pods in the files. Codes:
@@ -144,11 +146,14 @@ Rules are checked against the pods that exist now, or against the pods in the fi
   NobodyAsks              HTTP rules select pods that have no proxy
   HbonePortShut           a pod in Istio's ambient mode denies ztunnel
   AnswersDenied           a doNotTrack policy does not allow the replies
+  RuleUnused              with --unused: no logged connection needed the rule
 
 With -f, the command also finds Istio and Envoy settings that let requests bypass authorization: AuthorizerFailsOpen, AuthorizerAskedInPart, AuthorizerOffForRoute and PortsPastProxy.")]
     Lint {
         #[command(flatten)]
         objects: Offline,
+        #[command(flatten)]
+        unused: UnusedArgs,
     },
     /// Check verdicts against a file of expected results; exit code 1 if one differs
     #[command(after_help = "\
@@ -167,6 +172,8 @@ The file is a list of {from: shop/web, to: 'shop/db:5432', verdict: allow}, with
     },
     /// Draw the connections that policies allow, as an SVG matrix or as DOT text for Graphviz
     Graph(GraphArgs),
+    /// Print NetworkPolicies that allow the connections in the flow log
+    Suggest(SuggestArgs),
 }
 
 /// The arguments of `policy graph`.

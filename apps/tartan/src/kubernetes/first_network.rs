@@ -169,11 +169,10 @@ mod tests {
             fs::write(&file, format!("{head}spec: {spec}\n")).unwrap();
             completed(read(&file).unwrap().0, ranges).unwrap()["spec"].take()
         };
-        assert_eq!(created("{}", &[]), json!({"preset": "flannel", "fastPath": "auto"}));
+        assert_eq!(created("{}", &[]), json!({"preset": "flannel", "fastPath": "auto", "flowLog": true}));
         assert_eq!(created("{preset: weave}", &[])["encryption"], "required");
         let pools = json!([{"cidr": "10.42.0.0/16", "blockSize": 26}]);
-        let expected =
-            json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "pools": pools});
+        let expected = json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "pools": pools});
         assert_eq!(created("{preset: calico}", &["10.42.0.0/16".parse().unwrap()]), expected);
         fs::write(&file, "apiVersion: v1\nkind: Namespace\nmetadata: {name: x}\n").unwrap();
         assert!(read(&file).unwrap_err().to_string().contains("no ClusterNetwork"));

@@ -16,7 +16,7 @@ use tartan_netlab::pod::{self, NewPod};
 use tartan_netlab::programs::Programs;
 use tartan_netlab::router::NewRouter;
 use tartan_netlab::store::{self, LabStore};
-use tartan_netlab::{fault, label, node, respond, router, status, up};
+use tartan_netlab::{demo, fault, label, node, respond, router, status, up};
 
 use super::fault::FaultVerb;
 use super::show::Show;
@@ -73,6 +73,7 @@ fn dispatch(lab: LabName, verb: Verb, show: Show) -> Result<ExitCode> {
         Verb::Matrix(flags) => return ask_all(&lab, flags, show),
         Verb::Fault(verb) => change_faults(&lab, verb, show)?,
         Verb::Store(verb) => change_store(&lab, verb, show)?,
+        Verb::Demo { pod } => demo::run(&lab, &pod)?,
         Verb::Respond { pod } => respond::run(pod)?,
     }
     Ok(ExitCode::SUCCESS)
@@ -102,10 +103,11 @@ fn bring_up(lab: &LabName, flags: Up, show: Show) -> Result<()> {
         store,
         settings: flags.settings,
         keep: flags.keep,
+        demo: flags.demo,
     };
     require_root()?;
     up::up(&options, &Programs::find()?)?;
-    show.built(&status::status(lab)?)
+    show.built(&status::status(lab)?, options.demo)
 }
 
 fn take_down(lab: LabName, all: bool, show: Show) -> Result<()> {

@@ -39,7 +39,7 @@ impl Show {
     }
 
     /// What `up` has built, and what to do with it.
-    pub(super) fn built(self, status: &LabStatus) -> Result<()> {
+    pub(super) fn built(self, status: &LabStatus, is_demo: bool) -> Result<()> {
         self.print(status, || {
             let name = &status.name;
             // The usual lab needs no name.
@@ -48,9 +48,14 @@ impl Show {
                 Some(pod) => format!("exec{flag} {} -- sh", pod.name),
                 None => format!("pod add{flag} web --node n1"),
             };
-            let next = format!(
-                "  tartan lab matrix{flag}\n  tartan --lab {name} --node n1 peers\n  tartan lab {third}"
-            );
+            let next = match is_demo {
+                true => ["ui", "flows --denied", "policy suggest"]
+                    .map(|verb| format!("  tartan --lab {name} {verb}"))
+                    .join("\n"),
+                false => format!(
+                    "  tartan lab matrix{flag}\n  tartan --lab {name} --node n1 peers\n  tartan lab {third}"
+                ),
+            };
             format!("{}\n\nTry next:\n{next}", tables(status))
         })
     }

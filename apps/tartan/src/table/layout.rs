@@ -125,7 +125,7 @@ impl Layout<'_> {
     fn with_ages(&self, row: &[String]) -> Vec<String> {
         let shown = |(place, cell): (usize, &String)| match (self.header.get(place).copied(), age(cell)) {
             (Some("SINCE"), Some(age)) => age,
-            (Some("LAST"), Some(age)) => age + " ago",
+            (Some("LAST" | "START"), Some(age)) => age + " ago",
             _ => cell.clone(),
         };
         row.iter().enumerate().map(shown).collect()
@@ -169,6 +169,7 @@ fn tone(name: &str, cell: &str) -> Option<Tone> {
     match cell {
         "\u{2713}" => Some(Tone::Good),
         "\u{2717}" => Some(Tone::Bad),
+        "denied" if name == "VERDICT" => Some(Tone::Bad),
         "warning" if name == cell || name == "CHECK" => Some(Tone::Warning),
         "healthy" | "reachable" | "yes" | "alive" | "Established" if is_state => Some(Tone::Good),
         "degraded" | "unknown" | "suspect" | "large packets lost" if is_state => Some(Tone::Warning),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use std::collections::BTreeSet;
 
+use tartan_api::flows::{ConnectionKey, Evaluation};
 use tartan_api::rpc::Failure;
 use tartan_api::verb::{ConditionRow, EndingConnection, GraphEdge, GraphFocus, LintRow, Plan};
 use tartan_dataplane::Connection;
@@ -58,16 +59,29 @@ impl SocketApi {
     /// The selectors in these objects that would match nothing.
     pub(super) fn unmatched(&self, objects: Vec<Object>) -> Result<Vec<LintRow>, Failure> {
         let names: BTreeSet<String> = objects.iter().map(Object::name).collect();
+        self.ask_world_with(objects, |world| query::unmatched_selectors(world, &names))
+    }
+
+    /// Evaluates the policies for connections, as if these objects were applied.
+    pub(super) fn evaluate(
+        &self,
+        objects: Vec<Object>,
+        connections: &[ConnectionKey],
+    ) -> Result<Evaluation, Failure> {
+        self.ask_world_with(objects, |world| query::evaluate_connections(world, connections))
+    }
+
+    fn ask_world_with<T>(&self, objects: Vec<Object>, ask: impl FnOnce(&World) -> T) -> Result<T, Failure> {
         let mut world = self.answer(Needs::NOTHING, |view| Ok(Box::new(view.state.world().clone())))?;
         // An object that cannot be taken is refused when it is applied.
         for update in objects.into_iter().filter_map(|object| Update::from_object(object).ok()) {
             let _ = world.apply(update);
         }
         world.finish_batch();
-        let rows = query::unmatched_selectors(&world, &names);
+        let answer = ask(&world);
         drop(world);
         trim_heap();
-        Ok(rows)
+        Ok(answer)
     }
 
     /// How many groups the graph leaves out.

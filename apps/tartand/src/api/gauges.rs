@@ -54,6 +54,7 @@ pub(super) fn collect(
     collect_pools(view, metrics);
     collect_kernel(view, metrics);
     metrics.fast_path.update(&view.kernel.fast_path());
+    metrics.flow_log.update(&view.flows.status());
     let mut last = last.0.lock().unwrap_or_else(PoisonError::into_inner);
     collect_denied(view, metrics, &mut last);
     collect_bgp(view, &metrics.bgp, &mut last.sessions);

@@ -2,6 +2,7 @@
 
 mod bgp_gauges;
 mod confirmation;
+mod flows;
 mod forecasts;
 mod gauges;
 mod http;
@@ -34,6 +35,7 @@ pub use http::HttpApi;
 pub use observer::show_health;
 
 use crate::api::confirmation::Absentees;
+use crate::api::flows::FlowQueries;
 use crate::api::test_packet::TestPacket;
 use crate::cluster::{
     ClusterBackend, LeaveRequest, Members, MeshControl, Removal, ServiceTargets, Unconfirmed,
@@ -62,6 +64,7 @@ pub struct SocketApi {
     cluster: Arc<dyn ClusterBackend>,
     metrics: Arc<Metrics>,
     containers: Option<Arc<Containers>>,
+    flows: FlowQueries,
 }
 
 impl Handler for SocketApi {
@@ -73,7 +76,13 @@ impl Handler for SocketApi {
 impl SocketApi {
     /// Serves the agent behind this inbox.
     pub fn new(inbox: Inbox, cluster: Arc<dyn ClusterBackend>, metrics: Arc<Metrics>) -> SocketApi {
-        SocketApi { inbox, cluster, metrics, containers: None }
+        SocketApi {
+            flows: FlowQueries::new(inbox.clone(), PATIENCE),
+            inbox,
+            cluster,
+            metrics,
+            containers: None,
+        }
     }
 
     /// Also serves containers that run without Kubernetes.
@@ -99,6 +108,8 @@ impl SocketApi {
                 self.ask(Needs::NOTHING, |view| Ok(query::report_all_endpoints(view.state.world())))
             }
             Request::Denied => self.ask(Needs::DENIALS.and(Needs::READINESS), |view| view.denied()),
+            Request::Flows(query) => self.flows.answer(query, ok).inspect(|_| tartan_kernel::trim_heap()),
+            Request::Evaluate { objects, connections } => Ok(ok(&self.evaluate(objects, &connections)?)),
             Request::Explain(asked) => Ok(ok(&self.explain(asked)?)),
             Request::ExplainWithProbe(asked) => Ok(ok(&self.explain_with_probe(&asked)?)),
             Request::Ipam => self.ask(Needs::NOTHING, |view| Ok(view.ipam())),

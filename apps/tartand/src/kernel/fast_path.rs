@@ -179,8 +179,12 @@ impl FastPathSync {
         self.due = Some(self.due.map_or(time, |due| due.min(time)));
     }
 
+    pub(super) fn uncounted_packets(&self) -> u64 {
+        self.usage.uncounted
+    }
+
     pub(super) fn status(&self) -> FastPathStatus {
-        let CacheUsage { hits, misses, bytes, entries, capacity } = self.usage;
+        let CacheUsage { hits, misses, bytes, entries, capacity, .. } = self.usage;
         FastPathStatus {
             active: self.is_active(),
             reason: self.reason.clone(),

@@ -189,6 +189,8 @@ impl<K: NodeKernel> KernelSync<K> {
             self.view.rows.read_settings(&mut self.kernel);
             self.view.is_guarded_by_programs = self.kernel.is_guarded_by_programs();
             self.view.filters_bridged_packets = self.kernel.filters_bridged_packets();
+        }
+        if needs.kernel || needs.denials {
             self.view.fast_path.refresh(&self.kernel, needs.foreign_rules == Freshness::Now, now);
         }
         if needs.denials {
@@ -446,6 +448,11 @@ impl KernelView {
 
     pub(crate) fn guards(&self) -> Guards {
         if self.is_guarded_by_programs { Guards::Programs } else { Guards::Rules }
+    }
+
+    /// Returns the number of cached packets whose bytes the flow log lacks.
+    pub(crate) fn uncounted_packets(&self) -> u64 {
+        self.fast_path.uncounted_packets()
     }
 
     pub(crate) fn fast_path(&self) -> FastPathStatus {

@@ -13,8 +13,9 @@ use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Connection, FastPathSetup, ForeignChain, NetnsToken};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
-    BpfError, CacheUsage, DenialLog, Denied, FastPathError, FdbUsage, ForeignLimit, Kernel, KernelError,
-    Marks, NetnsError, RouteMatch, TcpConnection, supports_address_protocol,
+    BpfError, CacheUsage, CachedBytes, ConnectionEvents, DenialLog, Denied, FastPathError, FdbUsage,
+    FlowLogError, ForeignLimit, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection,
+    supports_address_protocol,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
 use tartan_reconcile::Dataplane;
@@ -193,6 +194,22 @@ pub trait NodeKernel: Dataplane {
         Ok(CacheUsage::default())
     }
 
+    /// Returns the bytes that the flow cache has forwarded for each connection, once it has been loaded.
+    fn cached_bytes(&self) -> Option<CachedBytes> {
+        None
+    }
+
+    /// Makes conntrack report connections with their times and bytes.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot do that, which is the default for simulated kernels.
+    fn connection_events(&self) -> Result<ConnectionEvents, FlowLogError> {
+        Err(FlowLogError::Unsupported)
+    }
+
+    /// Restores the settings that [`NodeKernel::connection_events`] has changed.
+    fn stop_connection_events(&self) {}
+
     /// Returns true if the result of [`NodeKernel::foreign_limit`] may have changed.
     fn has_unread_limits(&self) -> bool {
         false
@@ -363,6 +380,18 @@ impl NodeKernel for Kernel {
 
     fn fast_path_usage(&self) -> Result<CacheUsage, BpfError> {
         Kernel::fast_path_usage(self)
+    }
+
+    fn cached_bytes(&self) -> Option<CachedBytes> {
+        Kernel::cached_bytes(self)
+    }
+
+    fn connection_events(&self) -> Result<ConnectionEvents, FlowLogError> {
+        Kernel::connection_events(self)
+    }
+
+    fn stop_connection_events(&self) {
+        Kernel::stop_connection_events(self);
     }
 
     fn has_unread_limits(&self) -> bool {

@@ -3,6 +3,7 @@
 mod authorizer;
 mod bgp;
 mod fast_path;
+mod flow_log;
 mod mesh;
 mod sleeve;
 
@@ -24,6 +25,7 @@ use tartan_dataplane::policy::Direction;
 pub(crate) use authorizer::AuthorizerMetrics;
 pub(crate) use bgp::{BgpMetrics, StateLabels};
 pub(crate) use fast_path::FastPathMetrics;
+pub(crate) use flow_log::FlowLogMetrics;
 pub(crate) use mesh::{MemberLabels, MeshMetrics, TrafficLabels};
 pub(crate) use sleeve::{CipherLabels, DropLabels, OutcomeLabels, SleeveMetrics};
 
@@ -140,6 +142,7 @@ pub struct Metrics {
     pub(crate) bgp: BgpMetrics,
     pub(crate) sleeve: SleeveMetrics,
     pub(crate) fast_path: FastPathMetrics,
+    pub(crate) flow_log: FlowLogMetrics,
     pub(crate) mesh: MeshMetrics,
     pub(crate) resident: Gauge,
     pub(crate) cpu: Seconds,
@@ -189,6 +192,7 @@ impl Metrics {
             bgp: BgpMetrics::default(),
             sleeve: SleeveMetrics::default(),
             fast_path: FastPathMetrics::default(),
+            flow_log: FlowLogMetrics::default(),
             mesh: MeshMetrics::default(),
             resident: Gauge::default(),
             cpu: Seconds::default(),
@@ -283,6 +287,7 @@ impl Metrics {
         self.bgp.register(of.sub_registry_with_prefix("bgp"));
         self.sleeve.register(of.sub_registry_with_prefix("sleeve"));
         self.fast_path.register(of.sub_registry_with_prefix("fast_path"));
+        self.flow_log.register(of.sub_registry_with_prefix("flow_log"));
         self.mesh.register(of);
         let of = self.registry.sub_registry_with_prefix("process");
         of.register_with_unit("resident_memory", "Resident memory", Unit::Bytes, self.resident.clone());

@@ -31,6 +31,7 @@ pub(crate) use proposal::NetworkProposal;
 
 use crate::cluster::{ClusterSync, KnownNode, KnownNodes, Members};
 use crate::denials::DenialLog;
+use crate::flows::FlowLog;
 use crate::health::Prober;
 use crate::installation::Installation;
 use crate::kernel::{KernelView, Needs};
@@ -54,6 +55,7 @@ pub struct View<'a> {
     pub(crate) prober: &'a Prober,
     pub(crate) tunnel: &'a Tunnel,
     pub(crate) denials: &'a DenialLog,
+    pub(crate) flows: &'a FlowLog,
     pub(crate) installation: &'a Installation,
     pub(crate) now: Instant,
 }

@@ -48,6 +48,7 @@ impl View<'_> {
             guards: self.kernel.guards(),
             guarded_by: self.kernel.guards().name().into(),
             fast_path: Some(self.kernel.fast_path()),
+            flow_log: Some(self.flows.status()),
             policies: world.policy.enforced_count(),
             remote_endpoints: world.workloads.remote_endpoints(&world.networks, &world.ipam).count(),
             name_servers: self.names.servers(self.state.world()),

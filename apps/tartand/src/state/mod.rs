@@ -1,5 +1,6 @@
 //! What this node knows, and what has to be decided anew because of it.
 
+mod arrivals;
 mod journal;
 mod object;
 
@@ -90,7 +91,8 @@ impl NodeState {
     }
 
     /// Applies an update that cannot be refused. Returns false if a choice that it led to could not be written down.
-    pub(crate) fn apply(&mut self, update: Update) -> bool {
+    pub(crate) fn apply(&mut self, mut update: Update) -> bool {
+        arrivals::stamp(&mut update, &self.world, unix_millis);
         match self.world.apply(update) {
             Ok(effects) => self.take(effects),
             Err(refused) => {
@@ -272,10 +274,15 @@ impl NodeState {
 }
 
 /// Milliseconds since 1970, by the wall clock: for the order of what nodes write apart from each other, and for people.
-#[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
 pub(crate) fn unix_millis() -> u64 {
+    unix_micros() / 1000
+}
+
+/// Microseconds since 1970, by the wall clock, which conntrack's timestamps also use.
+#[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
+pub(crate) fn unix_micros() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// A time in milliseconds since 1970, as RFC 3339. Other nodes may name any; what is later than the year 9999 cannot be written.

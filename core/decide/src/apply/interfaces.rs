@@ -46,7 +46,7 @@ pub(super) fn add(world: &mut World, mut attach: Attach) -> Result<Effects, Refu
         world.ipam.allocate(network, &candidates, inputs)?.into_iter().unzip();
     let since_ms = match network.is_segment() {
         true => world.workloads.claims().claim_time(attach.mac, &addresses, attach.since_ms),
-        false => 0,
+        false => attach.since_ms,
     };
     let pod = world.workloads.local_pod(&attach.pod, attach.uid.as_deref());
     // The labels are stored with the interface, because it can outlive the Pod object.

@@ -15,6 +15,7 @@ use tartan_api::verb::{DeniedConnection, DeniedRequest, DeniedRow, End};
 use tartan_dataplane::Denial;
 use tartan_model::{Direction, IfName, NodeName, PodName, ProtocolNumber, Verdict};
 use tartan_objects::call::HttpRequest;
+use tartan_policy::explain::Flow;
 use tartan_policy::form::Action;
 
 use crate::policy::aliases::Aliases;
@@ -280,6 +281,15 @@ fn denied_connection(
     let role = tally.role.or_else(|| refused_role(world, key, tally.source_port)).unwrap_or(likelier);
     let (connection, client_port) = key.connection(role, tally.source_port);
     (connection, denying_rule(world, &connection, client_port))
+}
+
+/// Returns the connection that a denied packet belongs to, and whether its server sent the packet.
+pub(crate) fn flow_of(world: &World, denial: &Denial) -> (Flow, bool) {
+    let key = PacketKey::of(denial);
+    let [likelier, _] = key.roles(denial.source_port);
+    let role = refused_role(world, &key, denial.source_port).unwrap_or(likelier);
+    let (connection, client_port) = key.connection(role, denial.source_port);
+    (connection.flow(client_port), role == Role::Server)
 }
 
 /// Returns the role (client or server) in which policies deny the packets' sender. If they deny both, returns the more

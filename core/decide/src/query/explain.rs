@@ -419,12 +419,7 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
     };
     let Decision { choice, conditions, .. } = world.decide(&Scope::Peer(peer));
     let Some(Choice::Peer(choice)) = choice else { return PathReport { route, ..PathReport::default() } };
-    let covers_target = |routes: &&PeerRoutes| {
-        let mut stations = routes.stations.iter().flat_map(|stations| &stations.addresses);
-        stations.any(|(address, _)| *address == to)
-            || routes.blocks.iter().any(|(block, _)| block.contains(to))
-    };
-    let Some(routes) = choice.routes.iter().find(covers_target) else {
+    let Some(routes) = choice.routes.iter().find(|routes| leads_to(routes, to)) else {
         // Use a set, because both address families may report the same reason.
         let reasons: BTreeSet<String> = conditions.iter().map(ToString::to_string).collect();
         let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
@@ -446,6 +441,12 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
     let path = routes.selected.path;
     let is_encrypted = paths::cipher_of(world, &peer, path).is_some();
     PathReport { path: Some(path), is_encrypted, mtu, route, problem, hint: None }
+}
+
+/// Returns true if a peer's routes cover an address.
+pub(crate) fn leads_to(routes: &PeerRoutes, to: IpAddr) -> bool {
+    let mut stations = routes.stations.iter().flat_map(|stations| &stations.addresses);
+    stations.any(|(address, _)| *address == to) || routes.blocks.iter().any(|(block, _)| block.contains(to))
 }
 
 /// Returns the current problem with the path to a pod on another node.

@@ -24,13 +24,11 @@ pub enum NoFastPath {
 /// # Errors
 /// Fails if no network asks for the fast path, or if none could use it.
 pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
-    let served = || world.networks.iter().filter(|it| world.networks.conflict(it, &world.local).is_none());
-    let networks: Vec<&Network> = served().filter(|it| it.fast_path == FastPath::Auto).collect();
+    let networks: Vec<&Network> = served(world).filter(|it| it.fast_path == FastPath::Auto).collect();
     if networks.is_empty() {
         return Err(NoFastPath::Off);
     }
-    // Connection tracking covers the whole node, whichever network enables it.
-    if !served().any(|it| it.policy || it.ranges().any(|range| it.masquerades(&range))) {
+    if !tracks_connections(world) {
         return Err(NoFastPath::Untracked);
     }
     let endpoints = world.workloads.endpoints().map(|attached| &attached.endpoint);
@@ -46,7 +44,17 @@ pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
         uplink: world.local.uplink().map(|uplink| uplink.name.clone()),
         router_links: world.local.router_links().iter().map(|link| link.name.clone()).collect(),
         decapsulates: !world.networks.is_encrypted(),
+        counts_bytes: world.networks.iter().any(|network| network.flow_log),
     })
+}
+
+/// Returns true if the kernel tracks connections. That covers the whole node, whichever network enables it.
+pub(crate) fn tracks_connections(world: &World) -> bool {
+    served(world).any(|it| it.policy || it.ranges().any(|range| it.masquerades(&range)))
+}
+
+fn served(world: &World) -> impl Iterator<Item = &Network> {
+    world.networks.iter().filter(|it| world.networks.conflict(it, &world.local).is_none())
 }
 
 /// Returns the host end of the link of the local pod that has an address.

@@ -301,7 +301,7 @@ fn outage(code: &str, message: String, count: usize) -> ConditionRow {
 }
 
 /// Returns the settings of a network that users notice, each with its value as text.
-fn settings(world: &World, network: &Network) -> [(&'static str, String); 15] {
+fn settings(world: &World, network: &Network) -> [(&'static str, String); 16] {
     let word = |value: &dyn std::fmt::Debug| format!("{value:?}").to_lowercase();
     let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     [
@@ -320,5 +320,6 @@ fn settings(world: &World, network: &Network) -> [(&'static str, String); 15] {
         ("encryption", word(&network.encryption)),
         ("serviceMesh", network.service_mesh.to_string()),
         ("fastPath", word(&network.fast_path)),
+        ("flowLog", network.flow_log.to_string()),
     ]
 }

@@ -182,7 +182,8 @@ impl Workloads {
         self.published_at(&self.local, key)
     }
 
-    pub(crate) fn published_at(&self, node: &NodeId, key: &AttachmentKey) -> Option<&PublishedEndpoint> {
+    /// Returns the store's entry for an interface on any node.
+    pub fn published_at(&self, node: &NodeId, key: &AttachmentKey) -> Option<&PublishedEndpoint> {
         self.published.get(node)?.get(key)
     }
 

@@ -78,6 +78,16 @@ mod tests {
     }
 
     #[test]
+    fn only_new_networks_get_the_flow_log_by_default() {
+        let on = json!({"flowLog": true});
+        for (stored, expected) in [(None, true), (Some(json!({})), false), (Some(on), true)] {
+            let mut applied = network(json!({}));
+            applied.record_defaults(stored.clone().map(network).as_ref());
+            assert_eq!(applied.resolve().unwrap().flow_log, expected, "over {stored:?}");
+        }
+    }
+
+    #[test]
     fn other_values_are_refused() {
         for value in [json!(true), json!("on"), json!(1)] {
             let error = serde_json::from_value::<FastPath>(value).unwrap_err().to_string();

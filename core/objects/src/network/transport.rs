@@ -20,6 +20,9 @@ pub struct Transport {
     /// `spec.fastPath`.
     #[serde(default, rename = "fastPath", skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPath>,
+    /// `spec.flowLog`.
+    #[serde(default, rename = "flowLog", skip_serializing_if = "Option::is_none")]
+    pub flow_log: Option<bool>,
 }
 
 impl Transport {
@@ -32,6 +35,7 @@ impl Transport {
             encryption,
             service_mesh: spec.service_mesh.take(),
             fast_path: spec.fast_path.take(),
+            flow_log: spec.flow_log.take(),
         };
         spec.paths = spec.paths.take().or_else(|| transport.other_paths());
         (transport != Transport::default()).then_some(transport)
@@ -45,6 +49,7 @@ impl Transport {
         spec.encryption = self.encryption.or(spec.encryption);
         spec.service_mesh = self.service_mesh.or(spec.service_mesh);
         spec.fast_path = self.fast_path.or(spec.fast_path);
+        spec.flow_log = self.flow_log.or(spec.flow_log);
     }
 
     /// The network with what was taken out of it. An agent of release 0.1.0 may have changed its paths since: then those hold.
@@ -56,6 +61,7 @@ impl Transport {
             encryption: self.encryption.unwrap_or(network.encryption),
             service_mesh: self.service_mesh.unwrap_or(network.service_mesh),
             fast_path: self.fast_path.unwrap_or(network.fast_path),
+            flow_log: self.flow_log.unwrap_or(network.flow_log),
             ..network
         }
     }
@@ -87,7 +93,7 @@ mod tests {
             (json!({"encryption": "preferred"}), json!({})),
             (json!({"policy": true, "serviceMesh": true}), json!({"policy": true})),
             (json!({"serviceMesh": false}), json!({})),
-            (json!({"fastPath": "auto"}), json!({})),
+            (json!({"fastPath": "auto", "flowLog": true}), json!({})),
         ] {
             let mut network = spec(written.clone());
             let transport = Transport::take_from(&mut network).unwrap();

@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn keys_that_do_not_exist() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -159,6 +159,7 @@ spec:
                 encryption: Some(Encryption::Off),
                 service_mesh: Some(false),
                 fast_path: None,
+                flow_log: None,
             },
             ..cluster_network("default")
         }
@@ -366,6 +367,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             encryption,
             service_mesh: policy.filter(|is_on| *is_on),
             fast_path: None,
+            flow_log: None,
         }
     })
 }

@@ -1,11 +1,11 @@
-//! Reading, writing and deleting the objects that people write. Each is a record of the mesh. A ClusterNetwork's `fastPath` is a
-//! second record, because older members would reject a network with that key.
+//! Reading, writing and deleting the objects that people write. Each is a record of the mesh. A ClusterNetwork's `fastPath` and
+//! `flowLog` are a second record, because older members would reject a network with those keys.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_gossip::{Input, MAX_VALUE, Mesh};
 use tartan_model::{NetworkName, Pool};
-use tartan_objects::network::{FastPath, Transport};
+use tartan_objects::network::Transport;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::EntryKey;
 
@@ -14,7 +14,7 @@ use crate::reply::failure;
 
 /// The objects of a kind, or the one of this name.
 pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
-    let parse = |value: &[u8]| Some(with_fast_path(mesh, Object::from_stored(kind, value).ok()?));
+    let parse = |value: &[u8]| Some(with_settings(mesh, Object::from_stored(kind, value).ok()?));
     let Some(name) = name else {
         return Ok(mesh.records(kind.prefix()).filter_map(|(_, value)| parse(value)).collect());
     };
@@ -22,21 +22,22 @@ pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<V
     value.and_then(parse).map(|object| vec![object]).ok_or_else(|| not_found(kind, name))
 }
 
-/// Adds the separately stored setting to a ClusterNetwork.
-fn with_fast_path(mesh: &Mesh, mut object: Object) -> Object {
+/// Adds the separately stored settings to a ClusterNetwork.
+fn with_settings(mesh: &Mesh, mut object: Object) -> Object {
     if let Object::ClusterNetwork(network) = &mut object
         && let Some(value) = mesh.record(&EntryKey::Transport(network.metadata.name.clone()).to_string())
         && let Ok(transport) = serde_json::from_slice::<Transport>(value)
     {
         network.spec.fast_path = transport.fast_path;
+        network.spec.flow_log = transport.flow_log;
     }
     object
 }
 
-/// Returns the write that stores a network's `fastPath`, unless the mesh has that value.
-fn put_fast_path(mesh: &Mesh, network: NetworkName, fast_path: Option<FastPath>) -> Option<Input> {
+/// Returns the write that stores those settings, unless the mesh has them.
+fn put_settings(mesh: &Mesh, network: NetworkName, settings: &Transport) -> Option<Input> {
     let key = EntryKey::Transport(network).to_string();
-    let value = fast_path.is_some().then(|| encode(&Transport { fast_path, ..Transport::default() }));
+    let value = (*settings != Transport::default()).then(|| encode(settings));
     (mesh.record(&key) != value.as_deref()).then_some(Input::Put { key, value })
 }
 
@@ -55,7 +56,12 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), 
     let mut object = object.clone();
     let setting = match &mut object {
         Object::ClusterNetwork(network) => {
-            put_fast_path(mesh, network.metadata.name.clone(), network.spec.fast_path.take())
+            let (fast_path, flow_log) = (network.spec.fast_path.take(), network.spec.flow_log.take());
+            put_settings(
+                mesh,
+                network.metadata.name.clone(),
+                &Transport { fast_path, flow_log, ..Transport::default() },
+            )
         }
         _ => None,
     };
@@ -94,7 +100,7 @@ pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
 pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Vec<Input>, Failure> {
     get(mesh, kind, Some(name))?;
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    let setting = key.network_name().and_then(|network| put_fast_path(mesh, network, None));
+    let setting = key.network_name().and_then(|network| put_settings(mesh, network, &Transport::default()));
     let record = Input::Put { key: EntryKey::Object(key).to_string(), value: None };
     Ok([record].into_iter().chain(setting).collect())
 }

@@ -1,0 +1,144 @@
+//! `tartan flows --follow`: asks the nodes once a second, and prints what is new.
+
+use std::collections::HashMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use tartan_api::flows::FlowQuery;
+use tartan_flows::{Flow, Sighting};
+
+use super::{ClusterLog, FlowRow, ServiceNames, json_lines, millis};
+use crate::fleet::Fleet;
+use crate::output::{Output, offer, offer_text, say};
+use crate::table;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Each query also covers this much of the previous one, because the end of a connection is known only to a second.
+const OVERLAP: Duration = Duration::from_secs(3);
+/// The longest period that is read again after a node did not answer.
+const MAX_CATCH_UP: Duration = Duration::from_secs(120);
+/// How often the number of lost events is reported while it grows.
+const LOSS_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result<()> {
+    let (mut printed, mut services) = (Printed::default(), ServiceNames::default());
+    let backlog = query.period_ms.map(Duration::from_millis);
+    let started = Instant::now();
+    query.period_ms = Some(millis(backlog.unwrap_or(OVERLAP)));
+    let first = ClusterLog::read(fleet, &query)?;
+    let mut notes = Notes::new(&first);
+    for flow in first.flows() {
+        printed.set(&flow, if backlog.is_some() { Progress::Seen } else { Printed::progress_of(&flow) }, started);
+    }
+    if output != Output::Json && !offer_text(&table::flow_header())? {
+        return Ok(());
+    }
+    // The first round repeats the period, because a connection is printed only when it is seen for the second time.
+    let (mut complete_at, mut extra) = (started, backlog.unwrap_or_default());
+    let mut previous_start = started;
+    loop {
+        sleep(INTERVAL);
+        let now = Instant::now();
+        query.period_ms =
+            Some(millis((now - complete_at).min(MAX_CATCH_UP).saturating_add(OVERLAP.max(extra))));
+        let log = match ClusterLog::read(fleet, &query) {
+            Ok(log) => log,
+            Err(error) => {
+                notes.show(vec![format!("error: {error:#}")]);
+                continue;
+            }
+        };
+        notes.update(&log);
+        let flows = log.flows();
+        let due = flows.iter().filter(|flow| printed.is_due(flow, now));
+        let rows: Vec<FlowRow> = due.map(|flow| FlowRow::new(flow, &mut services, log.agent())).collect();
+        let is_read = match output {
+            Output::Json => offer(&json_lines(&rows)?)?,
+            Output::Table | Output::Wide | Output::Yaml => {
+                offer_text(&rows.iter().map(table::flow_line).collect::<String>())?
+            }
+        };
+        if !is_read {
+            return Ok(());
+        }
+        if log.require_all().is_ok() {
+            complete_at = previous_start;
+        }
+        (previous_start, extra) = (now, Duration::ZERO);
+        printed.forget_older(now);
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    /// Seen once. By the next round, the other node has seen it too, and a short connection has ended.
+    Seen,
+    PrintedOpen,
+    PrintedEnded,
+}
+
+/// What has been printed of each connection, and when it was last seen.
+#[derive(Default)]
+struct Printed(HashMap<Sighting, (Progress, Instant)>);
+
+impl Printed {
+    /// Returns true if a connection is to be printed now.
+    fn is_due(&mut self, flow: &Flow<'_>, now: Instant) -> bool {
+        let before = flow
+            .sightings
+            .iter()
+            .filter_map(|sighting| self.0.get(sighting))
+            .map(|(progress, _)| *progress)
+            .max();
+        let after = before.map_or(Progress::Seen, |before| before.max(Printed::progress_of(flow)));
+        self.set(flow, after, now);
+        before.is_some_and(|before| after > before)
+    }
+
+    fn progress_of(flow: &Flow<'_>) -> Progress {
+        if flow.end.is_some() { Progress::PrintedEnded } else { Progress::PrintedOpen }
+    }
+
+    fn set(&mut self, flow: &Flow<'_>, progress: Progress, now: Instant) {
+        self.0.extend(flow.sightings.iter().map(|sighting| (sighting.clone(), (progress, now))));
+    }
+
+    /// Forgets the connections that no later query can return.
+    fn forget_older(&mut self, now: Instant) {
+        self.0.retain(|_, (_, seen)| now - *seen < MAX_CATCH_UP + 2 * OVERLAP);
+    }
+}
+
+/// Reports on standard error when problems appear.
+struct Notes {
+    shown: Vec<String>,
+    lost: (u64, Instant),
+}
+
+impl Notes {
+    fn new(log: &ClusterLog) -> Notes {
+        let reach = log.reach();
+        reach.print();
+        Notes { shown: reach.problems(), lost: (reach.lost_events, Instant::now()) }
+    }
+
+    fn update(&mut self, log: &ClusterLog) {
+        let reach = log.reach();
+        self.show(reach.problems());
+        if reach.lost_events > self.lost.0 && self.lost.1.elapsed() >= LOSS_INTERVAL {
+            say(format_args!("warning: {} more events were lost", reach.lost_events - self.lost.0));
+            self.lost = (reach.lost_events, Instant::now());
+        }
+    }
+
+    /// Prints the lines that are new, apart from their counts.
+    fn show(&mut self, lines: Vec<String>) {
+        let kind = |line: &str| {
+            line.trim_start_matches("warning: ").trim_start_matches(|c: char| c.is_ascii_digit()).to_owned()
+        };
+        let new = lines.iter().filter(|line| !self.shown.iter().any(|shown| kind(shown) == kind(line)));
+        new.for_each(|line| say(format_args!("{line}")));
+        self.shown = lines;
+    }
+}

@@ -1,0 +1,42 @@
+//! `tartan policy lint --unused`: lists the rules that no connection in the flow log needed.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use tartan_api::explain::{RuleName, Side};
+use tartan_api::flows::DirectedRule;
+use tartan_api::verb::LintRow;
+use tartan_flows::Edge;
+
+use crate::args::{Shared, UnusedArgs};
+use crate::fleet::Fleet;
+use crate::flows::{ClusterLog, CurrentPods, NODE_TIMEOUT, sums_of};
+use crate::table;
+use crate::verbs::show;
+
+pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
+    let log = ClusterLog::read(&Fleet::new(shared, &args.ssh, NODE_TIMEOUT)?, &sums_of(args.since))?;
+    let (pods, edges, reach) = (CurrentPods::read(log.agent(), log.pools())?, log.edges(), log.reach());
+    // Policies may have been added or edited since a connection began, so it is evaluated again. Each external address is,
+    // because different rules may allow them. The rules that were recorded count too: they cover pods that are gone.
+    let variants: Vec<Edge> = edges.iter().flat_map(Edge::by_address).collect();
+    let (decisions, rules) = pods.evaluate(log.agent(), Vec::new(), &variants.iter().collect::<Vec<_>>())?;
+    let current = decisions.iter().flatten().flat_map(|decision| &decision.matched);
+    let used: BTreeSet<&DirectedRule> = current.chain(edges.iter().flat_map(|edge| &edge.matched)).collect();
+    let is_unused = |it: &DirectedRule| {
+        !used.contains(&DirectedRule { rule: RuleName { source: None, ..it.rule.clone() }, ..*it })
+    };
+    let row = |DirectedRule { direction, rule }| {
+        let side = if direction == Side::Ingress { "ingress" } else { "egress" };
+        LintRow {
+            code: "RuleUnused".into(),
+            rule,
+            message: format!("no connection needed this {side} rule since {}", reach.since),
+        }
+    };
+    let rows: Vec<LintRow> = rules.into_iter().filter(is_unused).map(row).collect();
+    show(shared, &rows, || table::render(&rows))?;
+    reach.print();
+    log.require_all().map(|()| if rows.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

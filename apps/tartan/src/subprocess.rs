@@ -1,0 +1,25 @@
+//! Runs `kubectl` or `ssh` with some input, and collects its output.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use tartan_api::rpc::{Failure, FailureCode};
+
+/// Returns a command's standard output. `name` stands before its error message if it fails.
+pub(crate) fn output(command: &mut Command, input: &[u8], name: &str) -> Result<Vec<u8>, Failure> {
+    let failure = |message| Failure { code: FailureCode::TryAgain, message };
+    let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let started = piped.spawn().and_then(|mut child| {
+        // A program that exits before it has read everything reports why.
+        if let Some(mut stdin) = child.stdin.take() {
+            let _ = stdin.write_all(input);
+        }
+        child.wait_with_output()
+    });
+    let output = started
+        .map_err(|error| failure(format!("cannot run {}: {error}", command.get_program().display())))?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    Err(failure(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+}

@@ -1,0 +1,68 @@
+//! `tartan ui`: serves a read-only page about the cluster's traffic and nodes. The page's sources are in `apps/tartan/ui`.
+
+mod data;
+mod explanation;
+mod site;
+
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use tartan_http::{HttpError, Limits, Listen, serve_within};
+
+use crate::args::{Shared, UiArgs};
+use crate::fleet::Fleet;
+use crate::output::{print, say};
+use crate::usage::Usage;
+use data::Data;
+use site::Site;
+
+/// How long a node may take to answer before the page shows it as missing.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request takes the longest in a large cluster, in which kubectl runs once for each node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Serves the page until the process is interrupted.
+pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
+    let fleet = Fleet::new(shared, &args.hosts.ssh, NODE_TIMEOUT)?;
+    fleet.check()?;
+    let mut random = [0_u8; 16];
+    getrandom::fill(&mut random).context("cannot create a token")?;
+    let token = format!("{:032x}", u128::from_ne_bytes(random));
+    let site = Arc::new(Site::new(token.clone(), Data::new(fleet)));
+    let limits = Limits { time: REQUEST_TIMEOUT, connections: 64, ..Limits::default() };
+    let serving =
+        serve_within(&Listen::Loopback(args.listen), site, limits).map_err(|error| match error {
+            HttpError::Bind { source, .. } => {
+                Usage(format!("cannot listen on {}: {source}; choose another port", args.listen)).into()
+            }
+            other => anyhow!(other),
+        })?;
+    let url = format!("http://{}/?token={token}", serving.address().unwrap_or(args.listen));
+    print(&format!("{url}\n"))?;
+    say(format_args!("serving the page; press Ctrl-C to stop"));
+    if !args.no_open {
+        open_browser(&url);
+    }
+    loop {
+        std::thread::park();
+    }
+}
+
+fn open_browser(url: &str) {
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
+    // Browsers refuse to run as root.
+    let may_open = has_display && !nix::unistd::geteuid().is_root();
+    let open = || {
+        Command::new("xdg-open")
+            .arg(url)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()
+    };
+    if !may_open || !open().is_ok_and(|status| status.success()) {
+        say(format_args!("open the URL in a browser on this machine, or forward its port with ssh -L"));
+    }
+}

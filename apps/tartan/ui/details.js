@@ -1,0 +1,104 @@
+// The panel beside the map: the denied edges, the edges of a selection, or the explanation of one edge.
+
+import { html, placeholder } from "./dom.js";
+import { bytes, clock, counted, partyName, port, ruleName } from "./format.js";
+
+/** @import { Edge, Explanation, Rule, Workload } from "./api.js" */
+
+/** The most edges in a list. */
+const MAX_LISTED = 100;
+
+/** @param {string} verdict */
+export const verdictChip = (verdict) => html("span", { class: `chip ${verdict === "denied" ? "bad" : "good"}` }, verdict);
+
+/** @param {string} title @param {boolean} isClosable */
+const heading = (title, isClosable) =>
+  html(
+    "div",
+    { class: "card-head" },
+    html("h2", {}, title),
+    isClosable && html("button", { type: "button", class: "link", "data-select": "", title: "Close (Esc)" }, "Close"),
+  );
+
+/** @param {Edge[]} edges */
+function edgeList(edges) {
+  const sorted = edges.toSorted((one, other) => other.verdict.localeCompare(one.verdict) || one.id.localeCompare(other.id));
+  const item = (/** @type {Edge} */ edge) =>
+    html(
+      "button",
+      { type: "button", class: "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
+      html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${partyName(edge.destination)}`)),
+      html("span", { class: "facts" }, verdictChip(edge.verdict), `${port(edge.port, edge.protocol)} · ${counted(edge.connections, "connection")}`),
+    );
+  const rest = edges.length - MAX_LISTED;
+  return html("div", { class: "list" }, ...sorted.slice(0, MAX_LISTED).map(item), rest > 0 && html("p", { class: "hint" }, `Use the filters to see ${rest} more.`));
+}
+
+/** Returns the panel when nothing is selected. @param {Edge[]} edges */
+export function overview(edges) {
+  const denied = edges.filter((edge) => edge.verdict === "denied");
+  return [
+    heading(denied.length ? `Denied traffic (${denied.length})` : "Denied traffic", false),
+    denied.length ? edgeList(denied) : html("p", { class: "hint" }, "No denied connection matches the filters."),
+    html("p", { class: "hint" }, "Select an arrow or an entry to see the rule that decides. Select a box to see its traffic."),
+  ];
+}
+
+/** @param {string} title @param {Edge[]} edges */
+export const selection = (title, edges) => [heading(title, true), edgeList(edges)];
+
+/** @param {Edge} edge @param {Explanation | Error | null} answer Null while it is loading. */
+export function explanation(edge, answer) {
+  const fact = (/** @type {string} */ name, /** @type {import("./dom.js").Child[]} */ ...value) => [html("dt", {}, name), html("dd", {}, ...value)];
+  const end = (/** @type {Workload} */ party) => [
+    html("strong", {}, partyName(party)),
+    html("span", { class: "muted labels" }, party.kind === "pod" ? Object.entries(party.labels).map((pair) => pair.join("=")).join(", ") : edge.addresses.join(", ")),
+  ];
+  const isDenied = edge.verdict === "denied";
+  const traffic = isDenied ? "" : `, ${bytes(edge.bytes_sent)} sent, ${bytes(edge.bytes_received)} received`;
+  return [
+    heading(isDenied ? "Why is this denied?" : "Why is this allowed?", true),
+    html(
+      "dl",
+      {},
+      ...fact("From", ...end(edge.source)),
+      ...fact("To", ...end(edge.destination)),
+      ...fact("Port", port(edge.port, edge.protocol)),
+      ...fact("Seen", `${counted(edge.connections, "connection")}${traffic}; last at ${clock(edge.last)}`),
+      ...fact("Policy", verdictChip(edge.verdict), edge.policy === null ? " no policy decided" : ` by ${edge.policy_kind} ${edge.policy}: ${ruleName(edge)}`),
+    ),
+    answer === null && placeholder("Evaluating the policies…"),
+    answer instanceof Error && placeholder("No explanation", answer.message),
+    answer !== null && !(answer instanceof Error) && html("div", { class: "explanation" }, ...evaluation(edge, answer)),
+  ];
+}
+
+/** @param {Rule} rule */
+const policyName = ({ namespace, name }) => (namespace === null ? name : `${namespace}/${name}`);
+
+/** @param {Edge} edge @param {Explanation} answer */
+function evaluation(edge, { explanation: { verdict, reason, steps, problem }, policy, warnings }) {
+  const hasChanged = (verdict === "deny") !== (edge.verdict === "denied");
+  /** @type {Record<string, string>} */
+  const outcomes = { allow: "allows it", deny: "denies it", pass: "passes it to the next tier", log: "logs it", none: "does not match" };
+  const rules = steps.filter((step) => step.rule.index !== null).map(({ direction, verdict, rule, mismatch }) =>
+    html(
+      "li",
+      {},
+      html("strong", {}, policyName(rule)),
+      `, ${direction} rule ${rule.index}, ${outcomes[verdict] ?? verdict}`,
+      mismatch && html("span", { class: "mismatch" }, mismatch),
+    ),
+  );
+  return [
+    hasChanged && html("p", { class: "notice" }, `Pods or policies have changed: this connection would now be ${verdict === "deny" ? "denied" : "allowed"}.`),
+    html("h3", {}, "Explanation"),
+    html("p", { class: "reason" }, `${reason}.`),
+    rules.length > 0 && html("ul", {}, ...rules),
+    problem && html("p", { class: "notice" }, problem),
+    policy !== null && html("h3", {}, "Smallest policy that allows it", html("button", { type: "button", class: "link", "data-copy": policy }, "Copy")),
+    policy !== null && html("pre", { tabindex: 0 }, policy),
+    verdict === "deny" && policy === null && html("p", { class: "hint" }, "No additional NetworkPolicy can allow exactly this connection. Change the deciding policy instead."),
+    ...warnings.map((warning) => html("p", { class: "notice" }, warning)),
+  ];
+}

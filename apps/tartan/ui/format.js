@@ -1,0 +1,40 @@
+// Formats names and numbers.
+
+/** @import { Decision, Edge, Party } from "./api.js" */
+
+/** @param {number} count @param {string} noun */
+export const counted = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+
+/** @param {number | null} count */
+export function bytes(count) {
+  if (count === null) return "unknown";
+  const power = Math.min(Math.floor(Math.log10(Math.max(count, 1)) / 3), 4);
+  return power === 0 ? `${count} B` : `${(count / 1000 ** power).toFixed(1)} ${" kMGT"[power]}B`;
+}
+
+/** Returns the local time of day, with the date unless that is today. @param {string} time */
+export function clock(time) {
+  const date = new Date(time);
+  const day = date.toDateString() === new Date().toDateString() ? "" : `${date.toLocaleDateString("sv")} `;
+  return day + date.toLocaleTimeString("en-GB");
+}
+
+/** @param {number | null} number @param {string} protocol */
+export const port = (number, protocol) => (number === null ? protocol : `${number}/${protocol}`);
+
+/** @param {Party} party */
+export function partyName(party) {
+  if (party.kind === "pod") return `${party.namespace}/${party.workload}`;
+  if (party.kind === "node") return `node ${party.node}`;
+  return party.kind === "outside" ? "outside" : "unknown pod";
+}
+
+/** @param {Edge} edge */
+export const edgeName = (edge) =>
+  `${partyName(edge.source)} to ${partyName(edge.destination)}, ${port(edge.port, edge.protocol)}, ${edge.verdict}`;
+
+/** @param {Decision} decision */
+export function ruleName({ policy, rule, direction }) {
+  if (policy === null) return "";
+  return rule === null ? `no ${direction} rule matches` : `${direction} rule ${rule}`;
+}

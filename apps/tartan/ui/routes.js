@@ -1,0 +1,86 @@
+// Computes the curve of each link. Curves run between the boxes, never behind one.
+
+/** @import { Link } from "./graph.js" */
+/** @import { Cell } from "./layout.js" */
+
+/**
+ * The sizes of the grid, in pixels.
+ * @typedef {{left: number, top: number, columnPitch: number, rowPitch: number, width: number, height: number}} Metrics
+ * @typedef {{link: Link, path: string, x: number, y: number}} Route `x` and `y` are a point on the curve.
+ */
+
+/** The room for an arrowhead. */
+const ARROW = 7;
+/** The distance between parallel lines. */
+const TRACK = 5;
+
+/** @param {Cell} cell @param {Metrics} metrics */
+export const cornerOf = ({ column, row }, metrics) => ({
+  x: metrics.left + column * metrics.columnPitch,
+  y: metrics.top + row * metrics.rowPitch,
+});
+
+/** Continues a path with an S-curve. @param {number} x1 @param {number} y1 @param {number} x2 @param {number} y2 */
+const curve = (x1, y1, x2, y2) => `C${(x1 + x2) / 2},${y1} ${(x1 + x2) / 2},${y2} ${x2},${y2}`;
+
+/**
+ * @param {Link[]} links
+ * @param {Map<string, Cell>} cells The cells of the visible boxes.
+ * @param {Cell[]} titles The cells below the groups' titles.
+ * @param {Metrics} metrics
+ * @returns {Route[]}
+ */
+export function route(links, cells, titles, metrics) {
+  const { width, height, columnPitch, rowPitch } = metrics;
+  const gap = columnPitch - width;
+  const ways = links.flatMap((link) => {
+    const [from, to] = [cells.get(link.from), cells.get(link.to)];
+    if (!from || !to) return [];
+    const direction = Math.sign(to.column - from.column);
+    // Within a column, a link leaves and arrives on the right.
+    const start = { cell: from, other: to, side: direction || 1, y: 0 };
+    const end = { cell: to, other: from, side: -direction || 1, y: 0 };
+    return [{ link, direction, start, end }];
+  });
+  const sides = Map.groupBy(ways.flatMap(({ start, end }) => [start, end]), ({ cell, side }) => `${cell.column} ${cell.row} ${side}`);
+  for (const anchors of sides.values()) {
+    const step = Math.min(11, (height - 14) / Math.max(anchors.length - 1, 1));
+    anchors.sort((one, other) => one.other.row - other.other.row);
+    anchors.forEach((anchor, index) => {
+      anchor.y = cornerOf(anchor.cell, metrics).y + height / 2 + (index - (anchors.length - 1) / 2) * step;
+    });
+  }
+  // A level is a row, or the gap between two rows, which is a half number.
+  const blocked = new Set([...cells.values(), ...titles.map(({ column, row }) => ({ column, row: row - 0.5 }))].map((cell) => `${cell.column} ${cell.row}`));
+  /** The number of lines on each level of each column. @type {Map<string, number>} */
+  const lines = new Map();
+  /** @param {Cell} from @param {Cell} to */
+  const chooseHeight = (from, to) => {
+    const columns = Array.from({ length: Math.abs(to.column - from.column) - 1 }, (_, index) => Math.min(from.column, to.column) + index + 1);
+    const load = (/** @type {number} */ level) => Math.max(...columns.map((column) => lines.get(`${column} ${level}`) ?? 0));
+    const cost = (/** @type {number} */ level) =>
+      (columns.some((column) => blocked.has(`${column} ${level}`)) ? 1000 : 0) +
+      Math.abs(level - from.row) * 1.01 + Math.abs(level - to.row) + load(level) * 0.4;
+    const first = Math.max(0, Math.min(from.row, to.row) - 1.5);
+    const levels = Array.from({ length: (Math.max(from.row, to.row) - first) * 2 + 2 }, (_, index) => first + index / 2);
+    const level = levels.reduce((best, level) => (cost(level) < cost(best) ? level : best));
+    const used = load(level);
+    for (const column of columns) lines.set(`${column} ${level}`, used + 1);
+    const track = used % Math.max(1, Math.floor((rowPitch - height - 4) / TRACK));
+    return metrics.top + level * rowPitch + height / 2 + Math.ceil(track / 2) * TRACK * (track % 2 ? 1 : -1);
+  };
+  return ways.map(({ link, direction, start, end }) => {
+    const edgeOf = (/** @type {typeof start} */ { cell, side }) => cornerOf(cell, metrics).x + (side > 0 ? width : 0);
+    const [x1, y1, x2, y2] = [edgeOf(start), start.y, edgeOf(end) + end.side * ARROW, end.y];
+    if (direction === 0) {
+      const bulge = x1 + Math.min(gap * 0.8, 24 + 5 * Math.abs(start.cell.row - end.cell.row));
+      return { link, path: `M${x1},${y1} C${bulge},${y1} ${bulge},${y2} ${x2},${y2}`, x: (x1 + x2 + 6 * bulge) / 8, y: (y1 + y2) / 2 };
+    }
+    if (Math.abs(end.cell.column - start.cell.column) === 1) {
+      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2)}`, x: (x1 + x2) / 2, y: (y1 + y2) / 2 };
+    }
+    const y = chooseHeight(start.cell, end.cell);
+    const [left, right] = [x1 + direction * gap, edgeOf(end) - direction * gap];
+    return { link, path: `M${x1},${y1} ${curve(x1, y1, left, y)} L${right},${y} ${curve(right, y, x2, y2)}`, x: (left + right) / 2, y };
+  });
+}

@@ -1,0 +1,126 @@
+//! The flow log: records this node's connections while a network sets `flowLog: true`.
+
+mod recorder;
+
+use std::time::{Duration, Instant};
+
+use tartan_api::flows::FlowLogStatus;
+use tartan_api::rpc::{Failure, FailureCode};
+use tartan_dataplane::Denial;
+use tartan_decide::World;
+use tartan_decide::query::{self, NoFlowLog};
+use tracing::{info, warn};
+
+pub(crate) use recorder::{Recorder, Source};
+
+use crate::kernel::NodeKernel;
+use crate::poll::PollSet;
+use crate::reply::{error_chain, failure};
+
+/// The time until a failed start is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+enum State {
+    /// The initial sync is not complete.
+    Starting,
+    Disabled(NoFlowLog),
+    Failed {
+        reason: String,
+        retry_at: Instant,
+    },
+    Active(Box<Recorder>),
+}
+
+/// Starts and stops the [`Recorder`].
+pub(crate) struct FlowLog {
+    state: State,
+}
+
+impl FlowLog {
+    pub(crate) fn new() -> FlowLog {
+        FlowLog { state: State::Starting }
+    }
+
+    pub(crate) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
+        match &self.state {
+            State::Active(recorder) => recorder.register(polls),
+            State::Failed { retry_at, .. } => polls.tick_at([*retry_at]),
+            State::Starting | State::Disabled(_) => {}
+        }
+    }
+
+    /// Reads waiting events. Call this before the World changes, so that connections are described as they began.
+    pub(crate) fn poll(&mut self, world: &World, now: Instant) {
+        if let State::Active(recorder) = &mut self.state {
+            recorder.poll(world, now);
+        }
+    }
+
+    pub(crate) fn record_denials(&mut self, world: &World, denials: &[Denial]) {
+        if let State::Active(recorder) = &mut self.state {
+            denials.iter().for_each(|denial| recorder.record_denial(world, denial));
+        }
+    }
+
+    /// Follows the networks' settings. Call this after each change of the World.
+    pub(crate) fn settle(&mut self, kernel: &mut impl NodeKernel, world: &World, now: Instant) {
+        if !world.local.in_sync() {
+            return;
+        }
+        match (query::logged_ranges(world), &mut self.state) {
+            (Ok(ranges), State::Active(recorder)) => recorder.follow(kernel, ranges),
+            (Ok(_), State::Failed { retry_at, .. }) if now < *retry_at => {}
+            (Ok(ranges), previous) => {
+                let has_failed = matches!(previous, State::Failed { .. });
+                self.state = match Recorder::start(kernel, world, ranges, now) {
+                    Ok(recorder) => {
+                        info!("the flow log is active");
+                        State::Active(Box::new(recorder))
+                    }
+                    Err(error) => {
+                        let reason = error_chain(&error);
+                        if !has_failed {
+                            warn!("the flow log is inactive: {reason}");
+                        }
+                        State::Failed { reason, retry_at: now + RETRY_INTERVAL }
+                    }
+                };
+            }
+            (Err(reason), State::Disabled(previous)) => *previous = reason,
+            (Err(reason), _) => {
+                self.state = State::Disabled(reason);
+                kernel.stop_connection_events();
+            }
+        }
+    }
+
+    /// Returns the recorder, or why there is none.
+    pub(crate) fn recorder(&self) -> Result<&Recorder, Failure> {
+        let (code, reason) = match &self.state {
+            State::Active(recorder) => return Ok(recorder),
+            State::Starting => (FailureCode::TryAgain, "the initial sync is not complete".into()),
+            State::Disabled(reason) => (FailureCode::NotFound, reason.to_string()),
+            State::Failed { reason, .. } => (FailureCode::Kernel, reason.clone()),
+        };
+        Err(failure(code, format!("the flow log is inactive: {reason}")))
+    }
+
+    pub(crate) fn status(&self) -> FlowLogStatus {
+        let inactive = |enabled, reason: String| FlowLogStatus {
+            enabled,
+            reason: Some(reason),
+            ..FlowLogStatus::default()
+        };
+        match &self.state {
+            State::Active(recorder) => FlowLogStatus {
+                enabled: true,
+                active: true,
+                reason: None,
+                lost_events: recorder.lost_events(),
+            },
+            State::Starting => inactive(false, "the initial sync is not complete".into()),
+            State::Disabled(reason) => inactive(*reason != NoFlowLog::Off, reason.to_string()),
+            State::Failed { reason, .. } => inactive(true, reason.clone()),
+        }
+    }
+}

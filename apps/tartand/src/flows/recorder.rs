@@ -1,0 +1,218 @@
+//! Moves conntrack's events and denied packets into the flow log, in steps that are too short to delay a pod's start.
+
+use std::cell::RefCell;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tartan_api::flows::{ConnectionKey, FlowQuery};
+use tartan_dataplane::policy::Direction;
+use tartan_dataplane::{Denial, TrackedConnection};
+use tartan_decide::{World, query};
+use tartan_flows::{Described, FlowStore, Snapshot, key_of};
+use tartan_kernel::{ConnectionEvents, ConnectionTable, FlowLogError};
+use tartan_model::Cidr;
+use tracing::warn;
+
+use crate::kernel::NodeKernel;
+use crate::poll::PollSet;
+use crate::state::unix_micros;
+
+/// While events arrive, they are read at this interval. Waking the agent for each would slow down every connection.
+const READ_INTERVAL: Duration = Duration::from_millis(10);
+/// The time after which one step evaluates no more policies and reads no more ended connections.
+const STEP_TIME: Duration = Duration::from_millis(1);
+/// Maximum number of new connections in one step. It exceeds what the socket's buffer holds.
+const MAX_STARTED_PER_STEP: usize = 8_192;
+/// Minimum time between two searches for the counters of connections whose events were lost.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What a thread needs to read the connections that conntrack still has.
+#[derive(Clone)]
+pub(crate) struct Source {
+    pub(crate) table: ConnectionTable,
+    /// The addresses of the pods whose connections are logged.
+    ranges: Vec<Cidr>,
+}
+
+impl Source {
+    pub(crate) fn is_logged(&self, connection: &TrackedConnection) -> bool {
+        let ConnectionKey { client, server, .. } = key_of(connection);
+        has_logged_end(&self.ranges, [client, server.ip()])
+    }
+}
+
+fn has_logged_end(ranges: &[Cidr], ends: [IpAddr; 2]) -> bool {
+    ranges.iter().any(|range| ends.iter().any(|end| range.contains(*end)))
+}
+
+/// A running flow log.
+pub(crate) struct Recorder {
+    events: ConnectionEvents,
+    ranges: Vec<Cidr>,
+    /// Queries have shared access to the agent, and add descriptions.
+    store: RefCell<FlowStore>,
+    /// The last time at which no event about a new connection was waiting.
+    drained_us: u64,
+    /// The time of the next step, or `None` if the last one found nothing.
+    next_step: Option<Instant>,
+    has_backlog: bool,
+    /// The kernel's count of denied packets at the start, plus those that it has logged since.
+    known_denials: u64,
+    /// The time of the last search for orphaned counters, and the number of events that were lost until then.
+    cleanup: (Instant, u64),
+}
+
+impl Recorder {
+    pub(super) fn start(
+        kernel: &mut impl NodeKernel,
+        world: &World,
+        ranges: Vec<Cidr>,
+        now: Instant,
+    ) -> Result<Recorder, FlowLogError> {
+        let mut events = kernel.connection_events()?;
+        let now_us = unix_micros();
+        if query::fast_path(world).is_ok() {
+            events.table.counted_since_us = now_us;
+        }
+        events.table.cached_bytes = kernel.cached_bytes();
+        Ok(Recorder {
+            events,
+            ranges,
+            store: RefCell::new(FlowStore::new(world.local.name().to_string(), now_us)),
+            drained_us: now_us,
+            next_step: None,
+            has_backlog: false,
+            known_denials: count_denials(&kernel.denied_by_policies().unwrap_or_default()),
+            cleanup: (now, 0),
+        })
+    }
+
+    /// Takes note that the World has changed.
+    pub(super) fn follow(&mut self, kernel: &impl NodeKernel, ranges: Vec<Cidr>) {
+        self.ranges = ranges;
+        self.events.table.cached_bytes = kernel.cached_bytes();
+        self.store.get_mut().invalidate();
+    }
+
+    pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
+        match self.next_step {
+            Some(time) => polls.wake_at([time]),
+            None => self.events.fds().into_iter().for_each(|fd| polls.wake_on(fd)),
+        }
+    }
+
+    pub(super) fn poll(&mut self, world: &World, now: Instant) {
+        let has_started = self.read_started(world);
+        let has_ended = self.read_destroyed(world);
+        self.next_step = (has_started || has_ended).then(|| Instant::now() + READ_INTERVAL);
+        if now >= self.cleanup.0 + CLEANUP_INTERVAL {
+            self.free_orphaned_counters(now);
+        }
+    }
+
+    /// Describes the connections that have begun. Those for which there is no time are described when they are needed.
+    fn read_started(&mut self, world: &World) -> bool {
+        let (store, deadline) = (self.store.get_mut(), Instant::now() + STEP_TIME);
+        for count in 0..MAX_STARTED_PER_STEP {
+            let before_us = unix_micros();
+            let Some(connection) = self.events.next_started() else {
+                self.drained_us = before_us;
+                return count > 0;
+            };
+            let (key, now_us) = (key_of(&connection), unix_micros());
+            if has_logged_end(&self.ranges, [key.client, key.server.ip()])
+                && !store.begin(&key, now_us)
+                && Instant::now() < deadline
+            {
+                store.describe(key, query::describe_connection(world, &key), [self.drained_us, now_us]);
+            }
+        }
+        true
+    }
+
+    fn read_destroyed(&mut self, world: &World) -> bool {
+        let (store, deadline, now_us) = (self.store.get_mut(), Instant::now() + STEP_TIME, unix_micros());
+        let mut has_read = false;
+        self.has_backlog = false;
+        while !self.has_backlog
+            && let Some(connection) = self.events.next_destroyed(now_us)
+        {
+            let key = key_of(&connection);
+            if has_logged_end(&self.ranges, [key.client, key.server.ip()]) {
+                store.finish(connection, |key| query::describe_connection(world, key));
+            }
+            (has_read, self.has_backlog) = (true, Instant::now() >= deadline);
+        }
+        has_read
+    }
+
+    pub(super) fn record_denial(&mut self, world: &World, denial: &Denial) {
+        self.known_denials += 1;
+        let ends = [denial.source, denial.destination].map(|end| world.policy.assigned_address(end));
+        if has_logged_end(&self.ranges, ends)
+            && let Some(packet) = query::describe_denial(world, denial)
+        {
+            let length = u64::from(denial.length);
+            let bytes = if packet.is_reply { [0, length] } else { [length, 0] };
+            self.store.get_mut().deny(denial.protocol, packet.ends, bytes, packet.description, unix_micros());
+        }
+    }
+
+    fn free_orphaned_counters(&mut self, now: Instant) {
+        let (lost, table) = (self.lost_events(), self.events.table.clone());
+        let has_new_losses = lost > self.cleanup.1;
+        self.cleanup = (now, lost);
+        let free = move || {
+            table.free_orphaned_counters().inspect_err(|error| warn!("cannot clean up the flow log: {error}"))
+        };
+        if has_new_losses && let Err(error) = thread::Builder::new().name("flow-cleanup".into()).spawn(free) {
+            warn!("cannot clean up the flow log: {error}");
+        }
+    }
+
+    pub(crate) fn source(&self) -> Source {
+        Source { table: self.events.table.clone(), ranges: self.ranges.clone() }
+    }
+
+    /// Returns true if ended connections are waiting to be read.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.has_backlog
+    }
+
+    pub(crate) fn snapshot(&self, query: FlowQuery, tracked: Vec<TrackedConnection>) -> Snapshot {
+        self.store.borrow().snapshot(query, tracked, unix_micros())
+    }
+
+    /// Describes connections from the end of a list for the time of one step, and removes them from it.
+    pub(crate) fn describe(
+        &self,
+        world: &World,
+        keys: &mut Vec<ConnectionKey>,
+    ) -> Vec<(ConnectionKey, Option<Arc<Described>>)> {
+        let (mut store, deadline) = (self.store.borrow_mut(), Instant::now() + STEP_TIME);
+        let mut described = Vec::new();
+        while let Some(key) = keys.pop_if(|_| described.is_empty() || Instant::now() < deadline) {
+            described.push((
+                key,
+                query::describe_connection(world, &key).map(|description| store.share(description)),
+            ));
+        }
+        described
+    }
+
+    pub(crate) fn lost_events(&self) -> u64 {
+        self.events.lost()
+    }
+
+    /// Returns the number of denied packets that the kernel has counted but not logged.
+    pub(crate) fn lost_denials(&self, counters: &[(Option<Direction>, u64)]) -> u64 {
+        count_denials(counters).saturating_sub(self.known_denials)
+    }
+}
+
+/// Packets without a direction belong to no connection.
+fn count_denials(counters: &[(Option<Direction>, u64)]) -> u64 {
+    counters.iter().filter(|(direction, _)| direction.is_some()).map(|(_, packets)| packets).sum()
+}

@@ -1,0 +1,296 @@
+//! The flow log on the agent's socket: queries, one node's answers, and the evaluation of connections.
+//!
+//! Times are milliseconds since 1970, on the clock of the node that answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use tartan_model::{Cidr, Path};
+
+use crate::explain::{RuleName, Side, Verdict};
+
+/// Maximum number of records in one node's answer.
+pub const MAX_RECORDS: usize = 50_000;
+
+/// Selects what a node reports. The period applies to records and sums, and the other conditions to records only.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlowQuery {
+    /// The length of the period that ends now, in milliseconds. `None` selects everything.
+    pub period_ms: Option<u64>,
+    /// Selects only denied connections.
+    pub denied: bool,
+    /// A namespace that one end must be in.
+    pub namespace: Option<String>,
+    /// A pod that must be one end. It must be in `namespace`, if that is set.
+    pub pod: Option<String>,
+    /// The port of the server or of its Service.
+    pub port: Option<u16>,
+    /// Text that a name or an address of one end must contain.
+    pub text: Option<String>,
+    /// Leaves out allowed connections to port 53.
+    pub without_dns: bool,
+    /// Maximum number of records. The newest are returned.
+    pub limit: usize,
+    /// Requests the sums.
+    pub with_sums: bool,
+}
+
+/// One node's answer to a [`FlowQuery`]. Records and sums refer to parties and decisions by their index.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowReport {
+    /// The node that answers.
+    pub node: String,
+    /// The other nodes of its cluster.
+    pub nodes: Vec<String>,
+    /// The address ranges of all pods.
+    pub pools: Vec<Cidr>,
+    /// How complete the answer is.
+    pub coverage: Coverage,
+    /// The ends of the connections.
+    pub parties: Vec<Party>,
+    /// What policies decided.
+    pub decisions: Vec<Decision>,
+    /// Single connections.
+    pub records: Vec<Record>,
+    /// All connections of the period, by workload pair and port.
+    pub sums: Vec<Sum>,
+}
+
+/// How far back an answer reaches, and what is missing from it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Coverage {
+    /// The time of the answer.
+    pub now: u64,
+    /// The time from which the log has a record of each connection.
+    pub records_since: u64,
+    /// The time from which the sums include each connection.
+    pub sums_since: u64,
+    /// Conntrack events that were lost since the log started, and packets whose bytes the flow cache could not count.
+    pub lost_events: u64,
+    /// Denied packets that the kernel did not log, because of its rate limit.
+    pub lost_denials: u64,
+    /// Connections that the node could not examine, because it tracks too many.
+    pub skipped: u64,
+    /// Matching records that exceed the query's limit.
+    pub omitted: u64,
+    /// Kinds of traffic that the node cannot see, in words.
+    pub gaps: Vec<String>,
+}
+
+/// What an address belongs to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PartyKind {
+    /// A pod or container.
+    Pod,
+    /// An address for pods whose owner at that time is not known.
+    UnknownPod,
+    /// A node.
+    Node,
+    /// Anything outside the cluster.
+    #[default]
+    Outside,
+}
+
+/// One end of a connection, as it was when the connection began.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Party {
+    /// What it is.
+    pub kind: PartyKind,
+    /// The pod's namespace.
+    pub namespace: Option<String>,
+    /// The pod. `None` in sums.
+    pub pod: Option<String>,
+    /// The Deployment or other workload that the pod belongs to.
+    pub workload: Option<String>,
+    /// The node that it is, or is on. `None` for pods in sums.
+    pub node: Option<String>,
+    /// The labels that all pods of the workload have. Empty in records.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A rule of a policy, or its default action.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct DirectedRule {
+    /// The list of the policy that the rule is in.
+    pub direction: Side,
+    /// The policy, and the rule's index.
+    #[serde(flatten)]
+    pub rule: RuleName,
+}
+
+/// What policies decide about a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Decision {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// The deciding rule. `None` if no policy applies, or if the rule is not known.
+    pub rule: Option<DirectedRule>,
+    /// All rules that matched, at both ends.
+    pub matched: Vec<DirectedRule>,
+}
+
+/// The addresses of a connection at one point of its way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Tuple {
+    /// The IP protocol number.
+    pub protocol: u8,
+    /// For ICMP, the port is the identifier.
+    pub client: SocketAddr,
+    /// For ICMP, the port is `type * 256 + code`.
+    pub server: SocketAddr,
+}
+
+/// A connection as one node saw it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "RecordRow", into = "RecordRow")]
+pub struct Record {
+    /// The addresses with which the connection reached the node.
+    pub original: Tuple,
+    /// The addresses after the node's NAT.
+    pub translated: Tuple,
+    /// The client and the server.
+    pub parties: [usize; 2],
+    /// The decision.
+    pub decision: usize,
+    /// The path to or from the other node.
+    pub path: Option<Path>,
+    /// True if the record comes from the log of denied packets, and not from conntrack.
+    pub is_denial: bool,
+    /// `None` if the connection is older than the log.
+    pub start: Option<u64>,
+    /// `None` while the connection is open.
+    pub end: Option<u64>,
+    /// The IP bytes from the client and from the server.
+    pub bytes: Option<[u64; 2]>,
+}
+
+/// A [`Record`] without field names, which would take most of an answer's memory.
+#[derive(Serialize, Deserialize)]
+struct RecordRow(
+    u8,
+    SocketAddr,
+    SocketAddr,
+    Option<[SocketAddr; 2]>,
+    [usize; 3],
+    Option<Path>,
+    bool,
+    Option<u64>,
+    Option<u64>,
+    Option<[u64; 2]>,
+);
+
+impl From<Record> for RecordRow {
+    fn from(record: Record) -> RecordRow {
+        let Record { original, translated, parties, decision, path, is_denial, start, end, bytes } = record;
+        let nat = (translated != original).then_some([translated.client, translated.server]);
+        let (Tuple { protocol, client, server }, [source, destination]) = (original, parties);
+        let indexes = [source, destination, decision];
+        RecordRow(protocol, client, server, nat, indexes, path, is_denial, start, end, bytes)
+    }
+}
+
+impl From<RecordRow> for Record {
+    fn from(row: RecordRow) -> Record {
+        let RecordRow(protocol, client, server, nat, indexes, path, is_denial, start, end, bytes) = row;
+        let original = Tuple { protocol, client, server };
+        let translated = nat.map_or(original, |[client, server]| Tuple { protocol, client, server });
+        let [source, destination, decision] = indexes;
+        let parties = [source, destination];
+        Record { original, translated, parties, decision, path, is_denial, start, end, bytes }
+    }
+}
+
+/// Whether another node sees the same connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Crossing {
+    /// Neither end is on another node.
+    Local,
+    /// The server is on another node.
+    Outgoing,
+    /// The client is on another node.
+    Incoming,
+}
+
+/// The connections from one workload to one port of another, as one node saw them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sum {
+    /// The client and the server.
+    pub parties: [usize; 2],
+    /// The decision.
+    pub decision: usize,
+    /// Whether another node counts them too.
+    pub crossing: Crossing,
+    /// The addresses of the latest connection. All connections have its protocol and port.
+    pub latest: ConnectionKey,
+    /// Some addresses of the end that is not a pod.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The totals.
+    pub totals: Totals,
+}
+
+/// Counts of connections and bytes over a period.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// The number of connections.
+    pub connections: u64,
+    /// IP bytes from the clients.
+    pub bytes_sent: u64,
+    /// IP bytes from the servers.
+    pub bytes_received: u64,
+    /// The start of the first connection.
+    pub first: u64,
+    /// The last time at which one was open.
+    pub last: u64,
+}
+
+/// What policies evaluate of a connection, apart from the client's port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ConnectionKey {
+    /// The IP protocol number.
+    pub protocol: u8,
+    /// The client, before masquerading.
+    pub client: IpAddr,
+    /// The server, after destination NAT. For ICMP, the port is `type * 256 + code`.
+    pub server: SocketAddr,
+}
+
+/// What a node knows about a connection at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Description {
+    /// The client and the server, with all their labels and without workloads.
+    pub parties: [Party; 2],
+    /// The time from which each has had its address, or 0 if that is not known.
+    pub since: [u64; 2],
+    /// What policies decide.
+    pub decision: Decision,
+    /// The path to or from the other node.
+    pub path: Option<Path>,
+}
+
+/// The answer to [`crate::rpc::Request::Evaluate`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evaluation {
+    /// One decision for each connection.
+    pub decisions: Vec<Decision>,
+    /// All rules whose use the flow log shows.
+    pub rules: Vec<DirectedRule>,
+}
+
+/// The state of a node's flow log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlowLogStatus {
+    /// True if a network sets `flowLog: true`.
+    pub enabled: bool,
+    /// True if the node records connections.
+    pub active: bool,
+    /// Why it does not.
+    pub reason: Option<String>,
+    /// The number of conntrack events that were lost.
+    pub lost_events: u64,
+}

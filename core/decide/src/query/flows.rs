@@ -1,0 +1,206 @@
+//! Describes connections for the flow log: who the ends are, what policies decide, and which path packets take.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use tartan_api::explain::RuleName;
+use tartan_api::flows::{ConnectionKey, Decision, Description, DirectedRule, Evaluation, Party, PartyKind};
+use tartan_dataplane::Denial;
+use tartan_model::{Cidr, Direction, NodeId, Path, PodName, Verdict};
+use tartan_objects::label::{Labels, texts};
+use tartan_objects::network::Network;
+use tartan_objects::object::PolicyObjectKind;
+use tartan_policy::explain::{DEFAULT_CLIENT_PORT, Explanation, Flow, Step};
+use tartan_policy::form::{Kind, Policy};
+use thiserror::Error;
+
+use crate::policy::endpoints::EndpointId;
+use crate::query::topology::{self, Topology};
+use crate::query::{denials, explain};
+use crate::{Choice, Scope, World, addresses};
+
+/// The reason why the cluster's configuration gives this node no flow log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+pub enum NoFlowLog {
+    #[error("no network sets `flowLog: true`")]
+    Off,
+    #[error("it needs connection tracking, but no network sets `masquerade: true` or `policy: true`")]
+    Untracked,
+}
+
+/// Returns the address ranges of the networks that set `flowLog: true`.
+///
+/// # Errors
+/// Fails if no network asks for the flow log, or if the kernel tracks no connections.
+pub fn logged_ranges(world: &World) -> Result<Vec<Cidr>, NoFlowLog> {
+    let logged = world.networks.iter().filter(|network| network.flow_log);
+    let ranges: Vec<Cidr> = logged.flat_map(Network::ranges).collect();
+    if ranges.is_empty() {
+        return Err(NoFlowLog::Off);
+    }
+    if super::fast_path::tracks_connections(world) { Ok(ranges) } else { Err(NoFlowLog::Untracked) }
+}
+
+/// Describes a connection. Returns `None` if neither end is a pod.
+pub fn describe_connection(world: &World, key: &ConnectionKey) -> Option<Description> {
+    let flow = flow_of(world, key, DEFAULT_CLIENT_PORT);
+    describe(world, &flow, || decision(world, &explain::explain_policies(world, world, &flow).0))
+}
+
+/// A denied packet's connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeniedPacket {
+    /// The client and the server.
+    pub ends: [SocketAddr; 2],
+    /// True if the server sent the packet.
+    pub is_reply: bool,
+    pub description: Description,
+}
+
+/// Describes the connection of a denied packet. Returns `None` if neither end is a pod.
+pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
+    let (seen, is_reply) = denials::flow_of(world, denial);
+    let flow = world.policy.aliases().evaluated(seen);
+    let decide = || {
+        let explanation = world.policy.rulebook().explain_side(&flow, denial.direction);
+        match explanation.verdict {
+            Verdict::Deny => decision(world, &explanation),
+            // A host endpoint has denied the packet, or the policies have changed since.
+            Verdict::Allow => Decision { verdict: Verdict::Deny, rule: None, matched: Vec::new() },
+        }
+    };
+    let client_port = if denial.source_port.is_some() { seen.client_port } else { 0 };
+    let ends = [SocketAddr::new(seen.client, client_port), SocketAddr::new(seen.server, seen.port)];
+    Some(DeniedPacket { ends, is_reply, description: describe(world, &flow, decide)? })
+}
+
+/// Evaluates the policies for many connections, and lists the rules whose use the flow log shows.
+pub fn evaluate_connections(world: &World, connections: &[ConnectionKey]) -> Evaluation {
+    let topology = topology::snapshot(world);
+    let decisions = connections.iter().map(|key| evaluate(world, &topology, key)).collect();
+    let mut rules = BTreeSet::new();
+    for policy in world.policy.rulebook().enforced_policies().filter(|policy| is_observable(world, policy)) {
+        for direction in Direction::ALL {
+            let named =
+                |number| DirectedRule { direction, rule: explain::rule_name(world, &policy.id, number) };
+            rules.extend(
+                policy.rules(direction).unwrap_or_default().iter().map(|rule| named(Some(rule.number))),
+            );
+        }
+    }
+    Evaluation { decisions, rules: rules.into_iter().collect() }
+}
+
+/// Returns false for policies that may decide about HTTP requests or about nodes' own traffic, which the log lacks.
+fn is_observable(world: &World, policy: &Policy) -> bool {
+    match policy.id.kind {
+        Kind::Object(PolicyObjectKind::GlobalNetworkPolicy) => world.policy.hosts().all().is_empty(),
+        Kind::Object(PolicyObjectKind::AuthorizationPolicy) | Kind::Waypoint => false,
+        Kind::Object(_) | Kind::NetworkPolicy => true,
+    }
+}
+
+fn evaluate(world: &World, topology: &impl Topology, key: &ConnectionKey) -> Decision {
+    decision(world, &explain::explain_policies(world, topology, &flow_of(world, key, DEFAULT_CLIENT_PORT)).0)
+}
+
+fn flow_of(world: &World, key: &ConnectionKey, client_port: u16) -> Flow {
+    let ConnectionKey { protocol, client, server } = *key;
+    world.policy.aliases().evaluated(Flow {
+        client,
+        server: server.ip(),
+        protocol,
+        port: server.port(),
+        client_port,
+    })
+}
+
+fn decision(world: &World, explanation: &Explanation) -> Decision {
+    let named = |step: &Step| DirectedRule {
+        direction: step.direction,
+        rule: RuleName { source: None, ..explain::rule_name(world, &step.policy, step.rule) },
+    };
+    let matched = explanation.steps.iter().filter(|step| step.action.is_some() || step.needs_proxy);
+    Decision {
+        verdict: explanation.verdict,
+        rule: explanation.decisive.as_ref().map(named),
+        matched: matched.map(named).collect(),
+    }
+}
+
+fn describe(world: &World, flow: &Flow, decide: impl FnOnce() -> Decision) -> Option<Description> {
+    let [client, server] = [flow.client, flow.server].map(|address| owner(world, address));
+    if ![&client, &server].iter().any(|end| matches!(end.party.kind, PartyKind::Pod | PartyKind::UnknownPod))
+    {
+        return None;
+    }
+    let remote = |end: &Owner, address| {
+        let node = end.node.filter(|node| *node != world.local.id())?;
+        path_to(world, node, address)
+    };
+    Some(Description {
+        path: remote(&server, flow.server).or_else(|| remote(&client, flow.client)),
+        since: [client.since_ms, server.since_ms],
+        parties: [client.party, server.party],
+        decision: decide(),
+    })
+}
+
+struct Owner {
+    party: Party,
+    node: Option<NodeId>,
+    since_ms: u64,
+}
+
+fn owner(world: &World, address: IpAddr) -> Owner {
+    let other = |kind, node: Option<NodeId>| {
+        let party = Party { kind, node: node.map(|node| node_name(world, node)), ..Party::default() };
+        Owner { party, node, since_ms: 0 }
+    };
+    if let Some(pod) = addresses::pods_at(world, address).iter().find_map(|id| pod_owner(world, id)) {
+        pod
+    } else if let Some(node) = addresses::node_with_address(world, address) {
+        other(PartyKind::Node, Some(node))
+    } else if let Some(network) = addresses::network_containing(world, address) {
+        // In a segment, every node has the pool's gateway address.
+        let is_gateway =
+            network.is_segment() && network.ranges().any(|pool| tartan_ipam::gateway(&pool) == address);
+        match is_gateway {
+            true => other(PartyKind::Node, Some(world.local.id())),
+            false => other(PartyKind::UnknownPod, addresses::node_of(world, address)),
+        }
+    } else {
+        other(PartyKind::Outside, None)
+    }
+}
+
+fn pod_owner(world: &World, id: &EndpointId) -> Option<Owner> {
+    let EndpointId::Pod(node, key) = id else { return None };
+    let owner = |pod: &PodName, labels: &Labels, since_ms| {
+        let party = Party {
+            kind: PartyKind::Pod,
+            namespace: Some(pod.namespace.to_string()),
+            pod: Some(pod.name.to_string()),
+            workload: None,
+            node: Some(node_name(world, *node)),
+            labels: texts(labels),
+        };
+        Owner { party, node: Some(*node), since_ms }
+    };
+    if *node == world.local.id() {
+        let endpoint = &world.workloads.endpoint(key)?.endpoint;
+        return Some(owner(&endpoint.pod, &world.workloads.labels_of(endpoint), endpoint.since_ms));
+    }
+    let remote = world.workloads.remote_endpoint(*node, key, &world.networks, &world.ipam)?;
+    Some(owner(remote.pod, remote.labels, world.workloads.published_at(node, key)?.since_ms))
+}
+
+fn node_name(world: &World, node: NodeId) -> String {
+    if node == world.local.id() { world.local.name().to_string() } else { world.peers.name_of(&node) }
+}
+
+/// Returns the path to a pod's address on another node.
+fn path_to(world: &World, node: NodeId, address: IpAddr) -> Option<Path> {
+    let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(node)).choice else { return None };
+    choice.routes.iter().find(|routes| explain::leads_to(routes, address)).map(|routes| routes.selected.path)
+}

@@ -1,0 +1,104 @@
+//! A connection together with its description.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Party};
+use tartan_dataplane::TrackedConnection;
+use tartan_model::ProtocolNumber;
+
+use crate::descriptions::{Described, End};
+use crate::interner::Shared;
+
+const DNS_PORT: u16 = 53;
+
+/// Returns what policies evaluate of a connection.
+pub fn key_of(connection: &TrackedConnection) -> ConnectionKey {
+    let TrackedConnection { protocol, original: [client, _], translated: [_, server], .. } = *connection;
+    ConnectionKey { protocol, client: client.ip(), server }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    pub(crate) connection: TrackedConnection,
+    pub(crate) described: Arc<Described>,
+    /// True if it comes from the log of denied packets.
+    pub(crate) is_denial: bool,
+}
+
+impl Entry {
+    pub(crate) fn start_ms(&self) -> Option<u64> {
+        self.connection.start_us.map(|start| start / 1000)
+    }
+
+    pub(crate) fn end_ms(&self) -> Option<u64> {
+        self.connection.end_us.map(|end| end / 1000)
+    }
+
+    /// Returns true if the end got its address after the connection began.
+    fn is_successor(&self, end: &End) -> bool {
+        !self.is_denial && self.start_ms().is_some_and(|start| start < end.since_ms)
+    }
+
+    pub(crate) fn pods(&self) -> [&Shared<Party>; 2] {
+        self.described
+            .ends
+            .each_ref()
+            .map(|end| if self.is_successor(end) { &end.previous } else { &end.pod })
+    }
+
+    pub(crate) fn workloads(&self) -> [&Shared<Party>; 2] {
+        let ends = self.described.ends.each_ref();
+        ends.map(|end| if self.is_successor(end) { &end.previous } else { &end.workload })
+    }
+
+    /// Conntrack has only connections that this node let pass. The server's node may still deny an unanswered one.
+    pub(crate) fn decision(&self, node: &str) -> &Shared<Decision> {
+        let Described { ends, decision, unexplained, .. } = &*self.described;
+        let may_be_denied =
+            self.is_denial || !self.connection.is_answered && self.crossing(node) == Crossing::Outgoing;
+        let is_wrong = decision.verdict == Verdict::Deny && !may_be_denied;
+        if is_wrong || ends.iter().any(|end| self.is_successor(end)) { unexplained } else { decision }
+    }
+
+    pub(crate) fn crossing(&self, node: &str) -> Crossing {
+        match self.pods().map(|party| party.node.as_deref().is_some_and(|other| other != node)) {
+            [true, _] => Crossing::Incoming,
+            [false, true] => Crossing::Outgoing,
+            [false, false] => Crossing::Local,
+        }
+    }
+
+    /// Returns true if the query's conditions select the connection. Ignores its period.
+    pub(crate) fn matches(&self, query: &FlowQuery, node: &str) -> bool {
+        let TrackedConnection { protocol, original: [client, target], translated: [_, server], .. } =
+            self.connection;
+        let has_port =
+            |port| ProtocolNumber(protocol).has_ports() && [target.port(), server.port()].contains(&port);
+        let is_denied = self.decision(node).verdict == Verdict::Deny;
+        let is_named = |party: &&Shared<Party>| {
+            let is = |wanted: &Option<String>, actual: &Option<String>| wanted.is_none() || wanted == actual;
+            is(&query.namespace, &party.namespace) && is(&query.pod, &party.pod)
+        };
+        let has_text = |text: &String| {
+            let in_address = |address: &SocketAddr| address.ip().to_string().contains(text);
+            self.pods().iter().any(|party| has_name(party, text))
+                || [client, target, server].iter().any(in_address)
+        };
+        (is_denied || !(query.denied || query.without_dns && has_port(DNS_PORT)))
+            && query.port.is_none_or(has_port)
+            && self.pods().iter().any(is_named)
+            && query.text.as_ref().is_none_or(has_text)
+    }
+}
+
+fn has_name(party: &Party, text: &str) -> bool {
+    let Party { namespace, pod, workload, node, .. } = party;
+    match namespace {
+        Some(namespace) => {
+            [pod, workload].into_iter().flatten().any(|name| format!("{namespace}/{name}").contains(text))
+        }
+        None => node.as_ref().is_some_and(|node| node.contains(text)),
+    }
+}

@@ -1,0 +1,28 @@
+//! The flow log, without I/O.
+//!
+//! On a node, conntrack holds the connections that are open or were just closed. The [`FlowStore`] remembers who their ends
+//! were when they began, and keeps those that conntrack has forgotten. A [`Snapshot`] of it answers a query.
+//!
+//! In the command line, [`merge_records`] and [`merge_sums`] combine the answers of several nodes, and [`suggest`] turns the
+//! result into NetworkPolicies. docs/decisions/0036-flow-log-reads-conntrack.md explains the design.
+
+mod descriptions;
+mod edges;
+mod entry;
+#[cfg(test)]
+mod fixtures;
+mod interner;
+mod merge;
+mod snapshot;
+mod store;
+pub mod suggest;
+mod sums;
+mod workload;
+
+pub use descriptions::Described;
+pub use edges::{Edge, merge_sums};
+pub use entry::key_of;
+pub use merge::{Flow, FlowEnd, Sighting, merge_records};
+pub use snapshot::Snapshot;
+pub use store::FlowStore;
+pub use workload::{stable_labels, workload_name};

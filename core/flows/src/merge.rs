@@ -1,0 +1,181 @@
+//! Combines the records of several nodes, so that each connection appears once.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{Decision, FlowReport, Party, PartyKind, Record, Tuple};
+use tartan_model::Path;
+
+/// Records with the same addresses are of one connection if their periods are at most this far apart. This allows for nodes
+/// whose clocks differ.
+const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
+
+/// Identifies one node's record of a connection, in this and in later answers.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Sighting {
+    node: String,
+    is_denial: bool,
+    tuple: Tuple,
+    start: Option<u64>,
+}
+
+/// One end of a [`Flow`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FlowEnd<'a> {
+    /// Its own address and port, whatever NAT shows to the other end.
+    pub address: SocketAddr,
+    /// Who it is.
+    pub party: &'a Party,
+}
+
+/// A connection, with what all nodes know about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flow<'a> {
+    /// The IP protocol number.
+    pub protocol: u8,
+    /// The client.
+    pub source: FlowEnd<'a>,
+    /// The server.
+    pub destination: FlowEnd<'a>,
+    /// The address that the client connected to. It differs from the server's for a Service or a published port.
+    pub target: SocketAddr,
+    /// What policies decided.
+    pub decision: &'a Decision,
+    /// The path between the nodes.
+    pub path: Option<Path>,
+    /// In milliseconds since 1970.
+    pub start: Option<u64>,
+    /// `None` while the connection is open.
+    pub end: Option<u64>,
+    /// The IP bytes from the client and from the server.
+    pub bytes: Option<[u64; 2]>,
+    /// The records that it was made of.
+    pub sightings: Vec<Sighting>,
+}
+
+/// A record with the values that it refers to.
+struct Seen<'a> {
+    node: &'a str,
+    record: &'a Record,
+    parties: [&'a Party; 2],
+    decision: &'a Decision,
+}
+
+/// Returns the connections in the nodes' answers, the oldest first.
+pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<Flow<'a>> {
+    let of_report =
+        |report: &'a FlowReport| report.records.iter().filter_map(|record| Seen::new(report, record));
+    let mut all: Vec<Seen<'a>> = reports.into_iter().flat_map(of_report).collect();
+    // The first node on a connection's way knows the client's own address, and the Service.
+    all.sort_by_key(|seen| (seen.record.is_denial, seen.is_local(1) && !seen.is_local(0), seen.record.start));
+    let mut by_tuple: HashMap<Tuple, Vec<(usize, &Seen<'a>)>> = HashMap::new();
+    for (index, seen) in all.iter().enumerate() {
+        by_tuple.entry(seen.record.original).or_default().push((index, seen));
+    }
+    let mut is_used = vec![false; all.len()];
+    let mut flows = Vec::new();
+    for (index, first) in all.iter().enumerate() {
+        if is_used.get(index) == Some(&true) {
+            continue;
+        }
+        let Record { original, translated, .. } = *first.record;
+        // Policies see a packet after destination NAT, and before masquerading.
+        let tuples = [translated, Tuple { client: original.client, ..translated }];
+        let mut later: Vec<(usize, &Seen<'a>)> =
+            tuples.iter().filter_map(|tuple| by_tuple.get(tuple)).flatten().copied().collect();
+        later.retain(|(other, seen)| {
+            *other > index && is_used.get(*other) == Some(&false) && first.overlaps(seen)
+        });
+        later.sort_by_key(|(_, seen)| {
+            first.record.start.unwrap_or(0).abs_diff(seen.record.start.unwrap_or(0))
+        });
+        let mut flow = first.flow();
+        for (other, seen) in later {
+            let is_same_source =
+                |known: &Sighting| known.node == seen.node && known.is_denial == seen.record.is_denial;
+            if !flow.sightings.iter().any(is_same_source) {
+                seen.add_to(&mut flow);
+                is_used.get_mut(other).into_iter().for_each(|is_used| *is_used = true);
+            }
+        }
+        flows.push(flow);
+    }
+    flows.sort_by_key(|flow| (flow.start, flow.source.address));
+    flows
+}
+
+impl<'a> Seen<'a> {
+    fn new(report: &'a FlowReport, record: &'a Record) -> Option<Seen<'a>> {
+        let [client, server] = record.parties.map(|index| report.parties.get(index));
+        let decision = report.decisions.get(record.decision)?;
+        Some(Seen { node: &report.node, record, parties: [client?, server?], decision })
+    }
+
+    /// Returns true if the client (0) or the server (1) is on the node that saw the connection.
+    fn is_local(&self, end: usize) -> bool {
+        self.parties.get(end).is_some_and(|party| party.node.as_deref() == Some(self.node))
+    }
+
+    fn overlaps(&self, other: &Seen<'_>) -> bool {
+        // Conntrack's entry shows that a connection passed. If it also was answered, an earlier denial was another attempt.
+        let begins_in_time = |one: &Record, other: &Record| {
+            one.start
+                .zip(other.end)
+                .is_none_or(|(start, end)| start <= end.saturating_add(MAX_CLOCK_DIFFERENCE_MS))
+        };
+        let is_earlier_attempt = other.record.is_denial
+            && !self.record.is_denial
+            && self.node == other.node
+            && other.record.end < self.record.start;
+        begins_in_time(self.record, other.record)
+            && begins_in_time(other.record, self.record)
+            && !is_earlier_attempt
+    }
+
+    fn sighting(&self) -> Sighting {
+        let Record { is_denial, original, start, .. } = *self.record;
+        Sighting { node: self.node.into(), is_denial, tuple: original, start }
+    }
+
+    fn flow(&self) -> Flow<'a> {
+        let (Record { original, translated, path, start, end, bytes, .. }, [client, server]) =
+            (self.record, self.parties);
+        Flow {
+            protocol: original.protocol,
+            source: FlowEnd { address: original.client, party: client },
+            destination: FlowEnd { address: translated.server, party: server },
+            target: original.server,
+            decision: self.decision,
+            path: *path,
+            start: *start,
+            end: *end,
+            bytes: *bytes,
+            sightings: vec![self.sighting()],
+        }
+    }
+
+    /// Adds what a later node on the way knows. A pod's own node knows best who had the address.
+    fn add_to(&self, flow: &mut Flow<'a>) {
+        let own = self.flow();
+        if self.is_local(1) && !self.record.is_denial {
+            let is_other_server = own.destination != flow.destination;
+            flow.destination = own.destination;
+            if is_other_server && flow.decision.verdict == Verdict::Allow {
+                let is_known = own.destination.party.kind != PartyKind::UnknownPod;
+                flow.decision =
+                    if own.decision.rule.is_some() || !is_known { own.decision } else { flow.decision };
+            }
+        }
+        if self.record.is_denial {
+            (flow.decision, flow.end) = (own.decision, flow.end.max(own.end));
+        }
+        flow.start = flow.start.or(own.start.filter(|_| !self.record.is_denial));
+        flow.bytes = flow.bytes.or(own.bytes.filter(|_| !self.record.is_denial));
+        flow.path = flow.path.or(own.path);
+        flow.sightings.extend(own.sightings);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+use tartan_api::flows::Description;
+use tartan_dataplane::TrackedConnection;
+
+use super::*;
+use crate::fixtures::{SECOND, connection, denial, description, everything, report};
+use crate::{FlowStore, merge_sums};
+
+#[test]
+fn a_connection_through_a_service_appears_once_although_clocks_differ() {
+    let (seen, service) = (connection(40_000, 8080, 100 * SECOND), "10.96.0.1:80".parse().unwrap());
+    let at_client = TrackedConnection { original: [seen.original[0], service], ..seen };
+    let at_server = connection(40_000, 8080, 97 * SECOND);
+    let reports = [("n2", at_server), ("n1", at_client)]
+        .map(|(node, it)| report(node, &[(it, description("a", "web"))]));
+    let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
+    assert_eq!(
+        (flow.target, flow.destination.address, flow.start),
+        (service, seen.original[1], Some(100_000))
+    );
+    let [edge] = <[_; 1]>::try_from(merge_sums(&reports)).unwrap();
+    assert_eq!((edge.totals.connections, edge.totals.bytes_sent), (1, 100));
+    assert_eq!(merge_sums(&reports[..1])[0].totals.connections, 1, "the server's node alone");
+}
+
+#[test]
+fn a_reused_port_makes_two_connections() {
+    let both = [1, 3].map(|second| (connection(40_000, 80, second * SECOND), description("a", "web")));
+    let reports = ["n1", "n2"].map(|node| report(node, &both));
+    assert_eq!(merge_records(&reports).iter().map(|flow| flow.sightings.len()).collect::<Vec<_>>(), [2, 2]);
+}
+
+#[test]
+fn a_masqueraded_connection_shows_the_real_client() {
+    let seen = connection(40_000, 80, SECOND);
+    let [outside, node] = ["192.0.2.7:50000", "198.18.0.1:61000"].map(|text| text.parse().unwrap());
+    let ends = [node, seen.original[1]];
+    let first = TrackedConnection {
+        original: [outside, "198.18.0.1:30080".parse().unwrap()],
+        translated: ends,
+        ..seen
+    };
+    let from = |kind, node: Option<&str>| {
+        let mut description = description("a", "web");
+        description.parties[0] = Party { kind, node: node.map(Into::into), ..Party::default() };
+        description
+    };
+    let reports = [
+        report(
+            "n2",
+            &[(
+                TrackedConnection { original: ends, translated: ends, ..seen },
+                from(PartyKind::Node, Some("n1")),
+            )],
+        ),
+        report("n1", &[(first, from(PartyKind::Outside, None))]),
+    ];
+    assert_eq!(merge_records(&reports).iter().map(|flow| flow.source.address).collect::<Vec<_>>(), [outside]);
+}
+
+#[test]
+fn the_node_of_a_pod_decides_who_had_its_address() {
+    let seen = connection(40_000, 80, SECOND);
+    let reports = [
+        report("n1", &[(seen, description("a", "old"))]),
+        report("n2", &[(seen, description("stale", "new"))]),
+    ];
+    let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
+    assert_eq!(
+        [flow.source, flow.destination].map(|end| end.party.pod.as_deref()),
+        [Some("a-1"), Some("new-1")]
+    );
+}
+
+#[test]
+fn a_cut_connection_is_denied_and_keeps_its_bytes() {
+    let open = TrackedConnection { end_us: None, ..connection(40_000, 80, SECOND) };
+    let mut store = FlowStore::new("n1".into(), 0);
+    store.describe(crate::key_of(&open), Some::<Description>(description("a", "web")), [0, SECOND]);
+    store.deny(6, open.original, [60, 0], denial("a", "web"), 500 * SECOND);
+    let reports = [store.snapshot(everything(), vec![open], 501 * SECOND).report()];
+    let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
+    assert_eq!(
+        (flow.decision.verdict, flow.bytes, flow.end),
+        (Verdict::Deny, Some([100, 200]), Some(500_000))
+    );
+}

@@ -1,0 +1,141 @@
+//! Builds a node's answer from a copy of its log and from conntrack's entries.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use tartan_api::flows::{ConnectionKey, Coverage, FlowQuery, FlowReport, MAX_RECORDS, Record, Sum, Tuple};
+use tartan_dataplane::TrackedConnection;
+
+use crate::descriptions::Described;
+use crate::entry::{Entry, key_of};
+use crate::interner::Shared;
+use crate::sums::Sums;
+
+/// The finished or the denied connections of a period.
+#[derive(Debug)]
+pub(crate) struct Part {
+    pub(crate) entries: Vec<Arc<Entry>>,
+    pub(crate) sums: Sums,
+    pub(crate) evicted_until: u64,
+}
+
+/// Everything that the answer to one query is made of.
+#[derive(Debug)]
+pub struct Snapshot {
+    pub(crate) node: String,
+    pub(crate) query: FlowQuery,
+    pub(crate) started_ms: u64,
+    pub(crate) now_ms: u64,
+    /// Conntrack's entries, each with the result of the search for its description.
+    pub(crate) tracked: Vec<(TrackedConnection, Option<Option<Arc<Described>>>)>,
+    /// Current descriptions for the connections whose start was missed.
+    pub(crate) late: HashMap<ConnectionKey, Option<Arc<Described>>>,
+    pub(crate) finished: Part,
+    pub(crate) denied: Part,
+}
+
+impl Snapshot {
+    /// Returns the connections whose start was missed. Those that get no description count as skipped.
+    pub fn undescribed(&self) -> Vec<ConnectionKey> {
+        let missed = self.tracked.iter().filter(|(_, found)| found.is_none());
+        missed.map(|(connection, _)| key_of(connection)).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Adds the description of such a connection. `None` makes the answer ignore it.
+    pub fn add_description(&mut self, key: ConnectionKey, described: Option<Arc<Described>>) {
+        self.late.insert(key, described);
+    }
+
+    /// Returns the answer, without the fields that only the agent knows.
+    pub fn report(self) -> FlowReport {
+        let Snapshot { node, query, started_ms, now_ms, tracked, late, mut finished, mut denied } = self;
+        // An entry may have ended after it was read, and a dump may list an entry twice.
+        let mut known: HashSet<u64> = finished.entries.iter().map(|entry| entry.connection.id).collect();
+        let mut skipped = 0;
+        for (connection, found) in tracked.into_iter().filter(|(connection, _)| known.insert(connection.id)) {
+            match found.or_else(|| late.get(&key_of(&connection)).cloned()) {
+                Some(Some(described)) => {
+                    finished.entries.push(Arc::new(Entry { connection, described, is_denial: false }))
+                }
+                Some(None) => {}
+                None => skipped += 1,
+            }
+        }
+        let mut tables = Tables::default();
+        let mut sums = Vec::new();
+        for Part { entries, sums: part, .. } in
+            [&mut finished, &mut denied].into_iter().filter(|_| query.with_sums)
+        {
+            entries.iter().for_each(|entry| part.add(entry, &node, now_ms));
+            sums.extend(part.all.drain().map(|(key, sum)| Sum {
+                parties: key.parties.each_ref().map(|party| tables.parties.index(party)),
+                decision: tables.decisions.index(&key.decision),
+                crossing: key.crossing,
+                latest: sum.latest,
+                addresses: sum.addresses,
+                totals: sum.totals,
+            }));
+        }
+        let all = finished.entries.iter().chain(&denied.entries).filter(|_| query.limit > 0);
+        let mut selected: Vec<&Arc<Entry>> = all.filter(|entry| entry.matches(&query, &node)).collect();
+        selected.sort_unstable_by_key(|entry| entry.connection.start_us);
+        let omitted = selected.len().saturating_sub(query.limit.min(MAX_RECORDS));
+        let records = selected.iter().skip(omitted).map(|entry| tables.record(entry, &node)).collect();
+        let parts = if query.denied { vec![&denied] } else { vec![&finished, &denied] };
+        let coverage = Coverage {
+            now: now_ms,
+            records_since: parts.iter().map(|part| part.evicted_until).fold(started_ms, u64::max),
+            sums_since: started_ms.max(finished.sums.dropped_until).max(denied.sums.dropped_until),
+            skipped,
+            omitted: omitted as u64,
+            ..Coverage::default()
+        };
+        let (parties, decisions) = (tables.parties.values, tables.decisions.values);
+        FlowReport { node, coverage, parties, decisions, records, sums, ..FlowReport::default() }
+    }
+}
+
+/// The values that records and sums refer to.
+#[derive(Default)]
+struct Tables {
+    parties: Table<tartan_api::flows::Party>,
+    decisions: Table<tartan_api::flows::Decision>,
+}
+
+impl Tables {
+    fn record(&mut self, entry: &Entry, node: &str) -> Record {
+        let TrackedConnection { protocol, original, translated, bytes, .. } = entry.connection;
+        let tuple = |[client, server]: [_; 2]| Tuple { protocol, client, server };
+        Record {
+            original: tuple(original),
+            translated: tuple(translated),
+            parties: entry.pods().map(|party| self.parties.index(party)),
+            decision: self.decisions.index(entry.decision(node)),
+            path: entry.described.path,
+            is_denial: entry.is_denial,
+            start: entry.start_ms(),
+            end: entry.end_ms(),
+            bytes,
+        }
+    }
+}
+
+struct Table<T> {
+    values: Vec<T>,
+    indexes: HashMap<Shared<T>, usize>,
+}
+
+impl<T> Default for Table<T> {
+    fn default() -> Table<T> {
+        Table { values: Vec::new(), indexes: HashMap::new() }
+    }
+}
+
+impl<T: Clone> Table<T> {
+    fn index(&mut self, value: &Shared<T>) -> usize {
+        *self.indexes.entry(value.clone()).or_insert_with(|| {
+            self.values.push(T::clone(value));
+            self.values.len() - 1
+        })
+    }
+}

@@ -1,0 +1,187 @@
+//! What a node keeps of its connections. Every part has a fixed limit.
+
+use std::collections::{HashMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tartan_api::flows::{ConnectionKey, Description, FlowQuery};
+use tartan_dataplane::TrackedConnection;
+
+use crate::descriptions::{Described, Descriptions};
+use crate::entry::{Entry, key_of};
+use crate::snapshot::{Part, Snapshot};
+use crate::sums::Sums;
+
+/// Maximum number of records of finished connections.
+const MAX_FINISHED: usize = 32_768;
+/// Maximum number of records of denied connections. Allowed traffic cannot displace them.
+const MAX_DENIED: usize = 8_192;
+/// Denied packets belong to one connection unless they are further apart. TCP retransmits at least this often (TCP_RTO_MAX).
+const MAX_DENIAL_GAP_US: u64 = 125_000_000;
+
+/// The newest records, and sums of the older ones.
+#[derive(Debug)]
+struct History {
+    entries: VecDeque<Arc<Entry>>,
+    capacity: usize,
+    sums: Sums,
+    /// The number of records that have moved into the sums.
+    evicted: usize,
+    /// The latest end of such a record.
+    evicted_until: u64,
+}
+
+impl History {
+    fn new(capacity: usize) -> History {
+        History { entries: VecDeque::new(), capacity, sums: Sums::default(), evicted: 0, evicted_until: 0 }
+    }
+
+    /// Adds a record. Returns the one that made room for it.
+    fn push(&mut self, entry: Entry, node: &str) -> Option<Arc<Entry>> {
+        let is_full = self.entries.len() >= self.capacity;
+        let oldest = self.entries.pop_front_if(|_| is_full);
+        if let Some(oldest) = &oldest {
+            let end = oldest.end_ms().unwrap_or_default();
+            self.sums.add(oldest, node, end);
+            self.evicted += 1;
+            self.evicted_until = self.evicted_until.max(end);
+        }
+        self.entries.push_back(Arc::new(entry));
+        oldest
+    }
+
+    fn part(&self, since_ms: u64, with_sums: bool) -> Part {
+        let recent = self.entries.iter().filter(|entry| entry.end_ms() >= Some(since_ms));
+        Part {
+            entries: recent.cloned().collect(),
+            sums: self.sums.since(if with_sums { since_ms } else { u64::MAX }),
+            evicted_until: self.evicted_until,
+        }
+    }
+}
+
+/// The flow log of one node. Times are on the wall clock, as conntrack's are.
+#[derive(Debug)]
+pub struct FlowStore {
+    node: String,
+    started_ms: u64,
+    descriptions: Descriptions,
+    finished: History,
+    denied: History,
+    /// The position of each denied connection's latest record, counted from the first one ever.
+    denied_index: HashMap<(u8, [SocketAddr; 2]), usize>,
+}
+
+impl FlowStore {
+    /// Creates the empty log of a node.
+    pub fn new(node: String, now_us: u64) -> FlowStore {
+        FlowStore {
+            node,
+            started_ms: now_us / 1000,
+            descriptions: Descriptions::default(),
+            finished: History::new(MAX_FINISHED),
+            denied: History::new(MAX_DENIED),
+            denied_index: HashMap::new(),
+        }
+    }
+
+    /// Records that pods or policies may have changed, so that new connections need new descriptions.
+    pub fn invalidate(&mut self) {
+        self.descriptions.invalidate();
+    }
+
+    /// Records that a connection has begun. Returns false if it needs a description, for [`FlowStore::describe`].
+    pub fn begin(&mut self, key: &ConnectionKey, now_us: u64) -> bool {
+        self.descriptions.extend(key, now_us)
+    }
+
+    /// Records the description of a connection that began within a period. `None` makes the log ignore the connection.
+    pub fn describe(&mut self, key: ConnectionKey, description: Option<Description>, period_us: [u64; 2]) {
+        self.descriptions.insert(key, description, period_us);
+    }
+
+    /// Prepares a description for [`Snapshot::add_description`].
+    pub fn share(&mut self, description: Description) -> Arc<Described> {
+        self.descriptions.share(description)
+    }
+
+    /// Records a connection that conntrack has forgotten. Calls `describe` if its start was missed.
+    pub fn finish(
+        &mut self,
+        connection: TrackedConnection,
+        describe: impl FnOnce(&ConnectionKey) -> Option<Description>,
+    ) {
+        let described =
+            self.find(&connection).unwrap_or_else(|| Some(self.share(describe(&key_of(&connection))?)));
+        if let Some(described) = described {
+            self.finished.push(Entry { connection, described, is_denial: false }, &self.node);
+        }
+    }
+
+    /// Records a denied packet. `bytes` are those from the client and from the server.
+    pub fn deny(
+        &mut self,
+        protocol: u8,
+        ends: [SocketAddr; 2],
+        bytes: [u64; 2],
+        description: Description,
+        now_us: u64,
+    ) {
+        let described = self.share(description);
+        let position =
+            self.denied_index.get(&(protocol, ends)).and_then(|at| at.checked_sub(self.denied.evicted));
+        if let Some(entry) = position.and_then(|position| self.denied.entries.get_mut(position))
+            && entry.described.ends == described.ends
+            && entry.connection.end_us.is_some_and(|end| now_us < end + MAX_DENIAL_GAP_US)
+        {
+            let connection = &mut Arc::make_mut(entry).connection;
+            connection.end_us = Some(now_us);
+            connection.bytes.iter_mut().flatten().zip(bytes).for_each(|(sum, more)| *sum += more);
+            return;
+        }
+        let position = self.denied.evicted + self.denied.entries.len();
+        let connection = TrackedConnection {
+            id: 0,
+            protocol,
+            original: ends,
+            translated: ends,
+            start_us: Some(now_us),
+            end_us: Some(now_us),
+            is_answered: false,
+            bytes: Some(bytes),
+        };
+        self.denied_index.insert((protocol, ends), position);
+        if let Some(oldest) = self.denied.push(Entry { connection, described, is_denial: true }, &self.node) {
+            let key = (oldest.connection.protocol, oldest.connection.original);
+            if self.denied_index.get(&key).is_some_and(|position| *position < self.denied.evicted) {
+                self.denied_index.remove(&key);
+            }
+        }
+    }
+
+    /// Copies what a query needs, for another thread. `tracked` are conntrack's entries, read before its latest events.
+    pub fn snapshot(&self, query: FlowQuery, tracked: Vec<TrackedConnection>, now_us: u64) -> Snapshot {
+        let now_ms = now_us / 1000;
+        let since_ms = query.period_ms.map_or(0, |period| now_ms.saturating_sub(period));
+        let recent = tracked
+            .into_iter()
+            .filter(|connection| connection.end_us.is_none_or(|end| end / 1000 >= since_ms));
+        Snapshot {
+            node: self.node.clone(),
+            started_ms: self.started_ms,
+            now_ms,
+            tracked: recent.map(|connection| (connection, self.find(&connection))).collect(),
+            late: HashMap::new(),
+            finished: self.finished.part(since_ms, query.with_sums),
+            denied: self.denied.part(since_ms, query.with_sums),
+            query,
+        }
+    }
+
+    fn find(&self, connection: &TrackedConnection) -> Option<Option<Arc<Described>>> {
+        self.descriptions.find(&key_of(connection), connection.start_us?)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+use tartan_api::explain::Verdict;
+use tartan_api::flows::{FlowReport, PartyKind};
+
+use super::*;
+use crate::fixtures::{SECOND, connection, denial, description, everything};
+use crate::merge_records;
+
+fn store() -> FlowStore {
+    FlowStore::new("n1".into(), 0)
+}
+
+fn clients(report: &FlowReport) -> Vec<Option<String>> {
+    merge_records([report]).iter().map(|flow| flow.source.party.pod.clone()).collect()
+}
+
+#[test]
+fn a_connection_keeps_the_pods_that_it_began_with() {
+    let mut store = store();
+    let [old, new] = [1, 3].map(|second| connection(40_000, 80, second * SECOND));
+    store.describe(key_of(&old), Some(description("old", "web")), [0, 2 * SECOND]);
+    store.invalidate();
+    assert!(!store.begin(&key_of(&new), 4 * SECOND));
+    store.describe(key_of(&new), Some(description("new", "web")), [2 * SECOND, 4 * SECOND]);
+    store.finish(old, |_| panic!("it has a description"));
+    let report = store.snapshot(everything(), vec![new], 5 * SECOND).report();
+    assert_eq!(clients(&report), [Some("old-1".into()), Some("new-1".into())]);
+}
+
+#[test]
+fn a_missed_start_is_not_attributed_to_a_younger_pod() {
+    let mut store = store();
+    store.finish(connection(40_000, 80, SECOND), |_| {
+        Some(Description { since: [2000, 0], ..description("new", "web") })
+    });
+    let report = store.snapshot(everything(), Vec::new(), 5 * SECOND).report();
+    assert_eq!(clients(&report), [None]);
+    assert_eq!(report.parties[report.sums[0].parties[0]].kind, PartyKind::UnknownPod);
+}
+
+#[test]
+fn a_connection_that_ends_during_a_query_appears_once() {
+    let (mut store, ended) = (store(), connection(40_000, 80, SECOND));
+    store.describe(key_of(&ended), Some(description("a", "web")), [0, SECOND]);
+    store.finish(ended, |_| None);
+    let report =
+        store.snapshot(everything(), vec![TrackedConnection { end_us: None, ..ended }], 5 * SECOND).report();
+    assert_eq!(report.records.iter().map(|record| record.end).collect::<Vec<_>>(), [Some(2000)]);
+    assert_eq!(report.sums[0].totals.connections, 1);
+}
+
+#[test]
+fn old_connections_become_sums_and_do_not_displace_denials() {
+    let mut store = store();
+    let ends = connection(39_999, 22, 0).original;
+    store.deny(6, ends, [60, 0], denial("a", "web"), SECOND);
+    store.deny(6, ends, [60, 0], denial("a", "web"), 2 * SECOND);
+    let count = MAX_FINISHED as u64 + 1000;
+    store.describe(key_of(&connection(0, 80, 0)), Some(description("a", "web")), [0, count * SECOND]);
+    (0..count).for_each(|number| store.finish(connection(40_000, 80, number * SECOND), |_| None));
+    let report = store.snapshot(everything(), Vec::new(), count * SECOND).report();
+    assert_eq!(report.records.len(), MAX_FINISHED + 1);
+    assert_eq!((report.coverage.records_since, report.coverage.sums_since), (1_000_000, 0));
+    assert_eq!((report.records[0].is_denial, report.records[0].bytes), (true, Some([120, 0])));
+    let allowed = report.sums.iter().find(|sum| sum.latest.server.port() == 80).unwrap().totals;
+    assert_eq!((allowed.connections, allowed.bytes_received), (count, 200 * count));
+}
+
+#[test]
+fn a_denied_port_scan_stays_bounded_and_shortens_the_reported_period() {
+    let mut store = store();
+    for port in 1..=30_000 {
+        store.deny(
+            6,
+            connection(40_000, port, 0).original,
+            [60, 0],
+            denial("a", "web"),
+            u64::from(port) * SECOND,
+        );
+    }
+    assert_eq!((store.denied.entries.len(), store.denied_index.len()), (MAX_DENIED, MAX_DENIED));
+    let report = store.snapshot(everything(), Vec::new(), 30_000 * SECOND).report();
+    assert!(report.sums.len() <= 8192 && report.coverage.sums_since > 20_000_000, "{:?}", report.coverage);
+}
+
+#[test]
+fn an_answered_connection_is_never_reported_as_denied() {
+    for (is_answered, expected) in [(true, Verdict::Allow), (false, Verdict::Deny)] {
+        let mut store = store();
+        store.finish(TrackedConnection { is_answered, ..connection(40_000, 80, 0) }, |_| {
+            Some(denial("a", "web"))
+        });
+        let report = store.snapshot(everything(), Vec::new(), SECOND).report();
+        assert_eq!(report.decisions[report.records[0].decision].verdict, expected);
+    }
+}
+
+#[test]
+fn queries_select_by_period_names_port_and_limit() {
+    let mut store = store();
+    store.finish(connection(40_000, 53, SECOND), |_| Some(description("a", "dns")));
+    store.finish(connection(40_001, 80, 10 * SECOND), |_| Some(description("b", "web")));
+    let some = |text: &str| Some(text.to_owned());
+    for (query, expected) in [
+        (FlowQuery { period_ms: Some(5000), ..everything() }, vec![80]),
+        (FlowQuery { pod: some("dns-1"), ..everything() }, vec![53]),
+        (FlowQuery { pod: some("dns-1"), namespace: some("other"), ..everything() }, vec![]),
+        (FlowQuery { namespace: some("shop"), ..everything() }, vec![53, 80]),
+        (FlowQuery { text: some("shop/we"), ..everything() }, vec![80]),
+        (FlowQuery { port: Some(53), ..everything() }, vec![53]),
+        (FlowQuery { without_dns: true, ..everything() }, vec![80]),
+        (FlowQuery { denied: true, ..everything() }, vec![]),
+        (FlowQuery { limit: 1, ..everything() }, vec![80]),
+    ] {
+        let report = store.snapshot(query.clone(), Vec::new(), 12 * SECOND).report();
+        let ports: Vec<u16> = report.records.iter().map(|record| record.original.server.port()).collect();
+        assert_eq!((ports, report.coverage.omitted), (expected, u64::from(query.limit == 1)), "{query:?}");
+    }
+}

@@ -16,8 +16,9 @@ const OPTIMIZED: &[&str] = &["--release", "--package=tartan-scenarios"];
 /// Reuses the test programs of `cargo xtask test`.
 const UNOPTIMIZED: &[&str] = &["--workspace"];
 /// The test programs, in the order of their tables.
-const TESTS: [(&str, &[&str]); 7] = [
+const TESTS: [(&str, &[&str]); 8] = [
     ("traffic", OPTIMIZED),
+    ("flows", OPTIMIZED),
     ("bench", OPTIMIZED),
     ("policies", OPTIMIZED),
     ("feeds", OPTIMIZED),
@@ -25,8 +26,9 @@ const TESTS: [(&str, &[&str]); 7] = [
     ("scale", UNOPTIMIZED),
     ("starts", UNOPTIMIZED),
 ];
-/// Tests that compare two builds. bench/BUILD.md describes how to run them.
-const SKIPPED: [&str; 3] = ["--skip=baseline::", "--skip=builds::", "--skip=release::"];
+/// Tests that compare two builds, which bench/BUILD.md describes, and tests that belong to `cargo xtask soak`.
+const SKIPPED: [&str; 5] =
+    ["--skip=baseline::", "--skip=builds::", "--skip=release::", "--skip=records::", "--skip=screenshots::"];
 const INTRODUCTION: &str = "\
 # Measurements
 

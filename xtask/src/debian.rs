@@ -27,6 +27,8 @@ pub(crate) const TO_TEST: &[&str] = &[
     "busybox-static",
     "socat",
     "tmux",
+    "chromium",
+    "fonts-inter",
     "bird2",
     "frr",
     "gobgpd",

@@ -25,6 +25,7 @@ mod test;
 mod testing;
 mod tidy;
 mod try_lab;
+mod web;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

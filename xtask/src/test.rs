@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use crate::crates::Crates;
 use crate::stop::Stop;
 use crate::testing::{self, Golden, Part, Selection, Tally};
-use crate::{debian, deny, envoy, kubernetes, machine, run, tidy};
+use crate::{debian, deny, envoy, kubernetes, machine, run, tidy, web};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -42,6 +42,7 @@ pub(crate) enum Step {
     Format,
     Tidy,
     Deny,
+    Web,
     Build,
     Clippy,
     Unit,
@@ -92,6 +93,7 @@ impl Step {
             Step::Clippy => "cargo clippy --workspace --all-targets -- -D warnings",
             Step::Tidy => "lints for the workspace (cargo xtask tidy)",
             Step::Deny => "cargo deny check bans licenses sources",
+            Step::Web => "tsc --strict --checkJs and ESLint on the page of `tartan ui`",
             Step::Build => "cargo build --workspace --bins --tests",
             Step::Unit => "the tests of all packages but tartan-scenarios and tartan-kubernetes",
             Step::Scenarios => "the tests of tartan-scenarios: labs in network namespaces (root)",
@@ -166,6 +168,7 @@ impl Run<'_> {
             }
             Step::Tidy => tidy::run(self.root),
             Step::Deny => deny::run(self.root),
+            Step::Web => web::run(self.root),
             Step::Build => self.build(),
             Step::Unit => self.tests(Part::Unit, self.cores + MORE),
             Step::Scenarios => {

@@ -12,11 +12,14 @@ use crate::{debian, machine, run};
 const EXAMPLES: &str = "\
 Examples:
   cargo xtask try                          three nodes, six pods, IPv4
+  cargo xtask try --demo                   a small shop, and a live page of its traffic
   cargo xtask try --family dual            any flag of `tartan lab up` may follow
   cargo xtask try --nodes 5 --name blue    a second lab beside the first";
 
 /// Used unless the caller gives the same flag.
 const DEFAULTS: [(&str, &str); 3] = [("--preset", "flannel"), ("--nodes", "3"), ("--pods", "2")];
+/// The lab that is started for the page, if the first one is not the demo.
+const DEMO_NAME: &str = "demo";
 const DEFAULT_NAME: &str = "lab";
 /// Where labs keep the files of their nodes, a folder each.
 const LABS: &str = "/run/tartan-lab";
@@ -46,9 +49,26 @@ pub(crate) fn run(root: &Path, options: &Options) -> Result<()> {
     println!("\n3/4 starting the lab `{}`", lab.name);
     lab.up(&options.up)?;
     println!("\n4/4 checking status and connectivity");
+    if has(&options.up, "--demo") {
+        // Its policies deny most pairs of pods, so it has no matrix to check.
+        lab.lab("status")?;
+        if is_interactive() && said_yes("\nserve the live page of its traffic? [y/N] ")? {
+            return lab.serve_page();
+        }
+        println!("\nTo see its traffic:\n  {} --lab {} ui", lab.spoken_program(), lab.name);
+        return lab.offer_down();
+    }
     let shown = lab.show();
     lab.say_what_next();
     lab.offer_down()?;
+    if shown.is_ok()
+        && is_interactive()
+        && said_yes("\nstart a demo shop, and serve the live page of its traffic? [y/N] ")?
+    {
+        let demo = Lab { name: DEMO_NAME, ..lab };
+        demo.up(&["--demo", "--name", DEMO_NAME].map(str::to_owned))?;
+        return demo.serve_page();
+    }
     shown
 }
 
@@ -89,10 +109,19 @@ impl Lab<'_> {
         println!("  {tartan} --lab {lab} --node n1 peers    # how n1 reaches the others");
         println!("  {tartan} lab fault add kill n2{flag}    # kill an agent: traffic continues");
         println!("  {tartan} lab exec{flag} p1 -- sh    # a shell in a pod's network");
+        println!(
+            "  cargo xtask try --demo --name {DEMO_NAME}    # a small shop, and a live page of its traffic"
+        );
+    }
+
+    /// Runs until the user interrupts it.
+    fn serve_page(&self) -> Result<()> {
+        println!("\nThe lab stays up after Ctrl-C. To take it down:\n  {}\n", self.down_command());
+        run::shown(&mut run::command(&self.program, self.root, &["--lab", self.name, "ui"]))
     }
 
     fn offer_down(&self) -> Result<()> {
-        if std::io::stdin().is_terminal() && said_yes("\ntake the lab down now? [y/N] ")? {
+        if is_interactive() && said_yes("\ntake the lab down now? [y/N] ")? {
             return self.lab("down");
         }
         println!("\nThe lab stays up. To take it down:\n  {}", self.down_command());
@@ -122,7 +151,7 @@ fn program(root: &Path) -> Result<PathBuf> {
 }
 
 fn up_arguments(flags: &[String]) -> Vec<String> {
-    let unset = DEFAULTS.iter().filter(|(flag, _)| !has(flags, flag));
+    let unset = DEFAULTS.iter().filter(|(flag, _)| !has(flags, flag) && !has(flags, "--demo"));
     let defaults = unset.flat_map(|(flag, value)| [*flag, *value]);
     ["lab", "up"].into_iter().chain(defaults).map(str::to_owned).chain(flags.iter().cloned()).collect()
 }
@@ -138,6 +167,10 @@ fn has(flags: &[String], flag: &str) -> bool {
 fn value_of<'a>(flags: &'a [String], flag: &str) -> Option<&'a str> {
     let joined = flags.iter().find_map(|word| word.strip_prefix(flag)?.strip_prefix('='));
     joined.or_else(|| flags.iter().skip_while(|word| *word != flag).nth(1).map(String::as_str))
+}
+
+fn is_interactive() -> bool {
+    std::io::stdin().is_terminal()
 }
 
 fn said_yes(question: &str) -> Result<bool> {
@@ -159,6 +192,7 @@ mod tests {
     #[test]
     fn the_callers_flags_replace_the_defaults() {
         assert_eq!(up_arguments(&[]), flags("lab up --preset flannel --nodes 3 --pods 2"));
+        assert_eq!(up_arguments(&flags("--demo")), flags("lab up --demo"));
         assert_eq!(
             up_arguments(&flags("--nodes=5 --pods 1 --family dual")),
             flags("lab up --preset flannel --nodes=5 --pods 1 --family dual")

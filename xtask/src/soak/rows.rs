@@ -65,6 +65,11 @@ const ROWS: &[Row] = &[
     row("cached-debian", "the fast path on Debian's kernels: forwarding, NAT, policy and IPsec")
         .of("fast_path", "debian::a_short_lab")
         .needs(kernels::run),
+    row("flows-debian", "the flow log on Debian's kernels: pods, verdicts and bytes, with and without the fast path")
+        .of("flows", "records::connections_are_recorded_on_debian")
+        .needs(kernels::run),
+    row("page", "the page of `tartan ui` responds within a second, also with 500 workloads; writes target/screenshots")
+        .of("flows", "screenshots::"),
     row(
         "cached-virtio",
         "the fast path between two virtual machines with virtio cards, with offloads on and off",

@@ -29,7 +29,11 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
     let first = ClusterLog::read(fleet, &query)?;
     let mut notes = Notes::new(&first);
     for flow in first.flows() {
-        printed.set(&flow, if backlog.is_some() { Progress::Seen } else { Printed::progress_of(&flow) }, started);
+        printed.set(
+            &flow,
+            if backlog.is_some() { Progress::Seen } else { Printed::progress_of(&flow) },
+            started,
+        );
     }
     if output != Output::Json && !offer_text(&table::flow_header())? {
         return Ok(());

@@ -76,6 +76,32 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
         "{explained}"
     );
     resolve(cluster, &apps, &web[0], &service);
+    assert_flows_are_logged(cluster);
+}
+
+/// The flow logs of all nodes name the Deployment and the Service, and list each connection once.
+fn assert_flows_are_logged(cluster: &Shared) {
+    let output = cluster.ok(&["tartan", "flows", "-n", "apps", "--port", "80", "-o", "json"]);
+    let flows: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let is_through_service =
+        |flow: &&Value| flow["destination"]["service"] == "apps/web" && flow["source"]["workload"] == "web";
+    let keys: Vec<String> =
+        flows.iter().filter(is_through_service).map(|flow| flow["source"].to_string()).collect();
+    assert!(keys.len() >= 2, "{output}");
+    for key in keys {
+        let same: Vec<&Value> = flows
+            .iter()
+            .filter(|flow| flow["source"].to_string() == key && flow["protocol"] == "tcp")
+            .collect();
+        assert!(same.iter().all(|flow| flow["destination"]["workload"] == "web"), "{same:?}");
+        assert!(
+            same.iter().all(|flow| same
+                .iter()
+                .filter(|other| other["destination"] == flow["destination"])
+                .count()
+                == 1)
+        );
+    }
 }
 
 /// Checks that CoreDNS tells a pod the addresses of the Service.

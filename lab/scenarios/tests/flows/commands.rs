@@ -1,0 +1,140 @@
+//! `tartan flows` for several nodes, and the setting `flowLog`.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::{Value, json};
+use socket2::Type;
+use tartan_model::Family;
+use tartan_scenarios::{metrics, run_command};
+
+use crate::testbed::{Testbed, flows, lines, set, tartan};
+
+/// Kills a process when it is dropped.
+pub(crate) struct Running(pub(crate) Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).unwrap();
+    }
+}
+
+#[test]
+fn filters_select_connections_and_a_silent_node_is_named() {
+    let bed = Testbed::new("--preset canal");
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_000, bed.server(Family::Ipv4), 1, 100));
+    let count = |args: &[&str]| flows(&bed.lab, &[&["--port", "7000"], args].concat()).len();
+    for (args, expected) in [
+        (&["-n", "default", "--pod", "server"][..], 1),
+        (&["--pod", "default/client", "--since", "5m"], 1),
+        (&["--pod", "other"], 0),
+        (&["-n", "shop"], 0),
+        (&["--denied"], 0),
+        (&["--since", "1ms"], 0),
+    ] {
+        assert_eq!(count(args), expected, "{args:?}");
+    }
+    for wrong in [&["--since", "5"][..], &["--port", "0"], &["--pod", "a/b", "-n", "c"], &["--ssh", "n1"]] {
+        assert_eq!(tartan(&bed.lab, &[&["flows"], wrong].concat()).code, 2, "{wrong:?}");
+    }
+    assert!(tartan(&bed.lab, &["flows", "--node", "n1"]).ok().stderr.contains("other nodes (n2)"));
+    bed.lab.lab(&["fault", "add", "kill", "n1"]).ok();
+    let partial = tartan(&bed.lab, &["flows", "--port", "7000", "-o", "json"]);
+    assert!(partial.code == 3 && partial.stderr.contains("error: node n1:"), "{partial:?}");
+    assert_eq!(
+        lines(&partial.stdout).iter().map(|flow| flow["source"]["pod"].clone()).collect::<Value>(),
+        json!(["client"])
+    );
+}
+
+#[test]
+fn machines_are_reached_through_ssh() {
+    let bed = Testbed::new("--preset canal");
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_000, bed.server(Family::Ipv4), 1, 100));
+    // This stands in for ssh: it skips the options, prints a greeting, and runs the command with the host's socket.
+    let directory = tempfile::tempdir().unwrap();
+    let script = format!(
+        "#!/bin/sh\nwhile [ \"$1\" = -o ]; do shift 2; done\n[ \"$1\" = gone ] && echo 'No route to host' >&2 && exit 255\n\
+         export TARTAN_SOCKET=/run/tartan-lab/{}/${{1#root@}}/tartand.sock\nshift\necho Welcome\nexec \"$@\"\n",
+        bed.lab.name()
+    );
+    let ssh = directory.path().join("ssh");
+    fs::write(directory.path().join("script"), script).unwrap();
+    // A file that this process has open for writing could not be executed by a child that another thread starts.
+    run_command(Command::new("cp").arg(directory.path().join("script")).arg(&ssh)).ok();
+    fs::set_permissions(&ssh, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut command = Command::new(bed.lab.programs().join("tartan"));
+    command.env("PATH", std::env::join_paths([directory.path(), bed.lab.programs()]).unwrap());
+    let run = run_command(
+        command.args(["flows", "--port", "7000", "-o", "json", "--ssh", "root@n1", "n1", "n2", "gone"]),
+    );
+    assert_eq!((run.code, lines(&run.stdout)), (3, flows(&bed.lab, &["--port", "7000"])), "{run:?}");
+    assert!(
+        run.stderr.contains("node gone: ssh: No route to host") && run.stdout.lines().count() == 1,
+        "{run:?}"
+    );
+}
+
+#[test]
+fn follow_prints_new_connections_and_then_their_ends() {
+    let bed = Testbed::new("--preset canal");
+    let server = bed.server(Family::Ipv4);
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_000, server, 1, 100));
+    let mut command = Command::new("timeout");
+    command.arg("60").arg(bed.lab.programs().join("tartan")).args(["--lab", bed.lab.name()]);
+    command
+        .args(["flows", "--follow", "--port", "7000", "-o", "json"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut follower = command.spawn().unwrap();
+    let mut note = String::new();
+    let mut errors = BufReader::new(follower.stderr.take().unwrap());
+    errors.read_line(&mut note).unwrap();
+    assert!(note.contains("0 events lost"), "{note}");
+    let mut output = BufReader::new(follower.stdout.take().unwrap()).lines();
+    let mut next = || {
+        let flow: Value = serde_json::from_str(&output.next().unwrap().unwrap()).unwrap();
+        (flow["source"]["port"].as_u64().unwrap(), flow["end"].is_string())
+    };
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_001, server, 1, 100));
+    let open = bed.in_client(|| bed.connect(10_002, server));
+    assert_eq!([next(), next()], [(10_001, true), (10_002, false)]);
+    drop(open);
+    assert_eq!(next(), (10_002, true));
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_003, server, 1, 100));
+    assert_eq!(next(), (10_003, true));
+    // The command ends by itself once nobody reads its output.
+    drop(output);
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_004, server, 1, 100));
+    assert!(follower.wait().unwrap().success());
+}
+
+#[test]
+fn the_flow_log_can_be_switched_off_and_on() {
+    let bed = Testbed::new("--preset canal");
+    let accounting = || bed.lab.on_node("n1", &["cat", "/proc/sys/net/netfilter/nf_conntrack_acct"]);
+    let active = || metrics::samples(&bed.lab.file("n1", "metrics.sock"))["tartan_flow_log_active"];
+    assert_eq!((accounting().trim(), active()), ("1", 1.0));
+    set(&bed.lab, "flowLog", false);
+    assert_eq!((accounting().trim(), active()), ("0", 0.0));
+    let refused = tartan(&bed.lab, &["flows"]);
+    assert!(refused.code == 1 && refused.stderr.contains("flowLog: true"), "{refused:?}");
+    let _older = bed.in_client(|| bed.connect(10_000, bed.server(Family::Ipv4)));
+    set(&bed.lab, "flowLog", true);
+    let [flow] = <[Value; 1]>::try_from(flows(&bed.lab, &["--port", "7000"])).unwrap();
+    assert_eq!(
+        json!([flow["start"], flow["end"], flow["bytes_sent"], flow["source"]["pod"]]),
+        json!([null, null, null, "client"])
+    );
+    let mut network = bed.lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
+    (network["spec"]["policy"], network["spec"]["masquerade"]) = (false.into(), false.into());
+    tartan_scenarios::policies::apply(&bed.lab, &network.to_string());
+    assert!(
+        bed.lab
+            .verb("n1", &["status"])
+            .stdout
+            .contains("flow log     inactive: it needs connection tracking")
+    );
+}

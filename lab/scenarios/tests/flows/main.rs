@@ -1,0 +1,18 @@
+//! The flow log: its records, its limits, the commands that read it, and the page.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a test that cannot go on stops"
+)]
+
+mod browser;
+mod commands;
+mod load;
+mod mock_agent;
+mod page;
+mod records;
+mod screenshots;
+mod suggestions;
+mod testbed;

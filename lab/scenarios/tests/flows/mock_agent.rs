@@ -1,0 +1,220 @@
+//! An agent's socket with a made-up flow log, for clusters that are too large for a lab and names that no real agent accepts.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::os::unix::net::UnixListener;
+use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tartan_api::explain::{RuleName, Side, Verdict};
+use tartan_api::flows::{
+    ConnectionKey, Coverage, Crossing, Decision, DirectedRule, FlowReport, Party, PartyKind, Record, Sum,
+    Totals, Tuple,
+};
+use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
+use tempfile::TempDir;
+
+const TEAMS: [&str; 50] = [
+    "accounts",
+    "ads",
+    "alerts",
+    "analytics",
+    "archive",
+    "audit",
+    "auth",
+    "backup",
+    "billing",
+    "booking",
+    "cart",
+    "catalog",
+    "chat",
+    "checkout",
+    "ci",
+    "compliance",
+    "content",
+    "customer-support",
+    "data-warehouse",
+    "delivery",
+    "documents",
+    "email",
+    "events",
+    "experiments",
+    "fraud-detection",
+    "gateway",
+    "geo",
+    "images",
+    "inventory",
+    "invoices",
+    "logging",
+    "loyalty",
+    "ml-training",
+    "monitoring",
+    "notifications",
+    "orders",
+    "partners",
+    "payments",
+    "pricing",
+    "profiles",
+    "recommendations",
+    "reports",
+    "returns",
+    "reviews",
+    "search",
+    "shipping",
+    "storefront",
+    "tax",
+    "video",
+    "warehouse",
+];
+/// The workloads of each namespace, with their ports.
+const WORKLOADS: [(&str, u16); 10] = [
+    ("api", 8080),
+    ("backend", 9090),
+    ("worker", 9100),
+    ("scheduler", 9100),
+    ("postgres", 5432),
+    ("redis", 6379),
+    ("queue", 5672),
+    ("metrics-exporter", 9187),
+    ("admin", 8443),
+    ("object-storage-proxy", 9000),
+];
+/// The calls within each namespace, by index.
+const CALLS: [(usize, usize); 11] =
+    [(0, 1), (0, 5), (8, 1), (1, 4), (1, 5), (1, 6), (3, 6), (2, 6), (2, 4), (7, 4), (2, 9)];
+
+pub(crate) struct MockAgent {
+    directory: TempDir,
+    pub(crate) report: Arc<Mutex<FlowReport>>,
+}
+
+impl MockAgent {
+    /// Answers queries of the flow log with a report, of whose records it applies only the limit and the namespace.
+    pub(crate) fn start(report: FlowReport) -> MockAgent {
+        let agent =
+            MockAgent { directory: tempfile::tempdir().unwrap(), report: Arc::new(Mutex::new(report)) };
+        let (listener, report) = (UnixListener::bind(agent.socket()).unwrap(), agent.report.clone());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let line = BufReader::new(&stream).lines().next().unwrap().unwrap();
+                let answer = match serde_json::from_str(&line).unwrap() {
+                    Request::Flows(query) => {
+                        let mut report = report.lock().unwrap().clone();
+                        let is_in = |party: &usize| {
+                            query.namespace.is_none() || report.parties[*party].namespace == query.namespace
+                        };
+                        report.records.retain(|record| record.parties.iter().any(is_in));
+                        report.coverage.omitted = report.records.len().saturating_sub(query.limit) as u64;
+                        report.records.truncate(query.limit);
+                        Answer::Ok(serde_json::to_value(report).unwrap())
+                    }
+                    _ => Answer::Error(Failure {
+                        code: FailureCode::Invalid,
+                        message: "<b>not</b> supported".into(),
+                    }),
+                };
+                stream.write_all((serde_json::to_string(&answer).unwrap() + "\n").as_bytes()).ok();
+            }
+        });
+        agent
+    }
+
+    pub(crate) fn socket(&self) -> String {
+        self.directory.path().join("agent.sock").display().to_string()
+    }
+}
+
+/// Returns a report without connections.
+#[expect(clippy::disallowed_methods, reason = "this is a timestamp, not a timeout")]
+pub(crate) fn empty_report() -> FlowReport {
+    let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();
+    let rule = RuleName {
+        kind: "NetworkPolicy".into(),
+        api_version: None,
+        namespace: None,
+        name: "default-deny".parse().unwrap(),
+        index: None,
+        source: None,
+    };
+    let denied = Decision {
+        verdict: Verdict::Deny,
+        rule: Some(DirectedRule { direction: Side::Ingress, rule }),
+        matched: Vec::new(),
+    };
+    let decisions = vec![Decision { verdict: Verdict::Allow, rule: None, matched: Vec::new() }, denied];
+    FlowReport {
+        node: "n1".into(),
+        coverage: Coverage { now, ..Coverage::default() },
+        decisions,
+        ..FlowReport::default()
+    }
+}
+
+/// Adds a workload with one pod, and returns its index.
+pub(crate) fn add_workload(report: &mut FlowReport, namespace: &str, name: &str) -> usize {
+    let (namespace, pod, workload) = (Some(namespace.into()), Some(format!("{name}-0")), Some(name.into()));
+    let labels = [("app".into(), name.into())].into();
+    report.parties.push(Party { kind: PartyKind::Pod, namespace, pod, workload, node: None, labels });
+    report.parties.len() - 1
+}
+
+pub(crate) fn add_connection(report: &mut FlowReport, parties: [usize; 2], port: u16, verdict: Verdict) {
+    let [client, server] =
+        parties.map(|party| [10, 244, (party / 200) as u8, (party % 200 + 2) as u8].into());
+    let (now, server, decision) =
+        (report.coverage.now, SocketAddr::new(server, port), usize::from(verdict == Verdict::Deny));
+    let size = report.sums.len() as u64 * 7919 % 9000;
+    let bytes = if verdict == Verdict::Deny { [60, 0] } else { [300 + size / 9, 200 + size] };
+    let totals = Totals {
+        connections: 3 + size / 20,
+        bytes_sent: bytes[0] * 100,
+        bytes_received: bytes[1] * 100,
+        first: now,
+        last: now,
+    };
+    let latest = ConnectionKey { protocol: 6, client, server };
+    report.sums.push(Sum {
+        parties,
+        decision,
+        crossing: Crossing::Local,
+        latest,
+        addresses: [].into(),
+        totals,
+    });
+    let (tuple, time) =
+        (Tuple { protocol: 6, client: SocketAddr::new(client, 40_000), server }, Some(now - size));
+    let (original, translated, bytes) = (tuple, tuple, Some(bytes));
+    report.records.push(Record {
+        original,
+        translated,
+        parties,
+        decision,
+        path: None,
+        is_denial: false,
+        start: time,
+        end: time,
+        bytes,
+    });
+}
+
+/// Returns a cluster of 50 namespaces with 500 workloads. Each namespace calls two others, and a few calls are denied.
+pub(crate) fn large_cluster() -> FlowReport {
+    let mut report = empty_report();
+    for (team, (name, _)) in TEAMS.iter().flat_map(|team| WORKLOADS.map(|workload| (team, workload))) {
+        add_workload(&mut report, team, name);
+    }
+    for team in 0..TEAMS.len() {
+        let at = |team: usize, workload: usize| team % TEAMS.len() * WORKLOADS.len() + workload;
+        let mut call = |from, to: usize, verdict| {
+            add_connection(&mut report, [from, to], WORKLOADS[to % WORKLOADS.len()].1, verdict)
+        };
+        CALLS.into_iter().for_each(|(from, to)| call(at(team, from), at(team, to), Verdict::Allow));
+        [team * 7 + 3, team * 11 + 24]
+            .into_iter()
+            .for_each(|other| call(at(team, 1), at(other, 0), Verdict::Allow));
+        if team % 11 == 2 {
+            call(at(team, 2), at(team * 7 + 3, 4), Verdict::Deny);
+        }
+    }
+    report
+}

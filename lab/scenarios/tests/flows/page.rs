@@ -1,0 +1,208 @@
+//! The page of `tartan ui`, in Chromium.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+use tartan_api::explain::Verdict;
+use tartan_scenarios::policies::apply;
+use tartan_scenarios::run;
+
+use crate::browser::{Browser, Ui};
+use crate::mock_agent::{MockAgent, add_connection, add_workload, empty_report, large_cluster};
+use crate::suggestions::demo;
+
+const BOXES: &str = "texts('.box .name').sort()";
+const POSITIONS: &str =
+    "Object.fromEntries(all('.box').map((box) => [box.title, [box.offsetLeft, box.offsetTop]]))";
+
+/// Asserts that no box, title, badge or sign on the map covers another label.
+#[track_caller]
+pub(crate) fn assert_no_overlap(browser: &mut Browser) {
+    let overlapping = browser.eval(
+        "all('#map :is(.name, .subtitle, .title, .badge, .stop)').map((label) => [label, label.getBoundingClientRect()])
+           .flatMap(([label, a], index, labels) => labels.slice(index + 1)
+             .filter(([, b]) => Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 1)
+             .map(([other]) => [label.parentNode.textContent, other.parentNode.textContent]))",
+    );
+    assert_eq!(overlapping, json!([]));
+}
+
+#[test]
+fn the_demo_can_be_explored_with_mouse_and_keyboard() {
+    let lab = demo(&[]);
+    let (ui, mut browser) = (Ui::start(&["--lab", lab.name()]), Browser::start());
+    browser.open(&ui.url);
+    browser.wait_for("all('.box').length === 10 && all('#flows tbody tr').length > 5");
+    assert_eq!(browser.eval("texts('.frame .title').sort()"), json!(["payments", "platform", "shop"]));
+    assert_eq!(browser.eval("[all('.edge.allowed').length, all('.edge.denied').length]"), json!([10, 1]));
+    assert_no_overlap(&mut browser);
+
+    // A denied edge leads to its rule, to the label that did not match, and to a policy that works.
+    browser.click(".edge.denied .stop");
+    browser.wait_for("all('#details pre').length");
+    let [reason, mismatch, policy] =
+        [".reason", ".mismatch", "pre"].map(|it| browser.eval(&format!("texts('#details {it}')[0]")));
+    assert!(reason.to_string().contains("NetworkPolicy platform/postgres"), "{reason}");
+    assert!(
+        mismatch.to_string().contains("db-access=granted")
+            && mismatch.to_string().contains("db-access=requested"),
+        "{mismatch}"
+    );
+    browser.press("Escape");
+    browser.wait_for("!all('#details pre').length");
+    browser.eval("all('#rearrange')[0].focus()");
+    while browser.eval("document.activeElement.matches('.edge.denied')") == false {
+        browser.press("Tab");
+        assert_eq!(browser.eval("document.activeElement.matches('#map *')"), true);
+    }
+    browser.press("Enter");
+    browser.wait_for("all('#details pre').length");
+
+    // Filters apply to the map and to the table, and survive a reload.
+    browser.click("[name=denied]");
+    let only_denied = format!(
+        "{BOXES}.join() === 'postgres,recommender' && all('#flows tr.denied').length && !all('#flows tr.allowed').length"
+    );
+    browser.wait_for(&only_denied);
+    let url = browser.eval("location.href");
+    browser.open(&ui.url);
+    browser.wait_for("all('.box').length === 10");
+    browser.open(url.as_str().unwrap());
+    browser
+        .wait_for(&format!("{only_denied} && all('[name=denied]')[0].checked && all('#details pre').length"));
+    browser.click("#clear");
+    browser.click("[data-namespace=payments]");
+    browser.wait_for(&format!("{BOXES}.join() === 'checkout,gateway,ledger,postgres' && location.search.includes('namespace=payments')"));
+    browser.click("#clear");
+    ["/", "c", "a", "r", "t"].into_iter().for_each(|key| browser.press(key));
+    browser.wait_for(&format!("{BOXES}.join() === 'cart,frontend,redis' && texts('#flows tbody tr').every((row) => row.includes('cart'))"));
+    browser.click("[name=dns]");
+    browser.wait_for(&format!(
+        "{BOXES}.includes('dns') && texts('#flows tbody tr').some((row) => row.includes('53/udp'))"
+    ));
+    browser.press("/");
+    browser.press("x");
+    browser.wait_for("texts('#map')[0].includes('No connection matches')");
+
+    apply(&lab, policy.as_str().unwrap());
+    lab.verb("n1", &["explain", "shop/recommender-1", "platform/postgres-1:5432"]).ok();
+
+    browser.open(&ui.url);
+    browser.click("[data-view=nodes]");
+    browser.wait_for("texts('.node .chip').filter((text) => text === 'reachable').length === 6 && texts('.node td').includes('vxlan')");
+    lab.lab(&["fault", "add", "kill", "n2"]).ok();
+    browser.wait_for("texts('.node summary')[0].startsWith('n2no answer')");
+    browser.click("[data-view=traffic]");
+    browser.wait_for("texts('#notices')[0].includes('Node n2 does not answer') && all('.box').length >= 10");
+
+    let origin = ui.url.split_once("/?").unwrap().0.to_owned();
+    assert_eq!(browser.requests.iter().find(|url| !url.starts_with(&origin)), None);
+    drop(ui);
+    browser.wait_for("texts('#state')[0] === 'Disconnected' && texts('#notices')[0].includes('out of date')");
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn requests_need_the_token_and_a_loopback_host() {
+    let agent = MockAgent::start(empty_report());
+    let ui = Ui::start(&["--socket", &agent.socket()]);
+    let (host, token) = ui.url.strip_prefix("http://").and_then(|rest| rest.split_once("/?token=")).unwrap();
+    let status = |request: &str, headers: &str| {
+        let mut stream = TcpStream::connect(host).unwrap();
+        let body = if request.starts_with("POST") { "Content-Length: 2\r\n\r\n{}" } else { "\r\n" };
+        stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n{body}").as_bytes()).unwrap();
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).unwrap();
+        String::from_utf8_lossy(&start[9..]).into_owned()
+    };
+    let own = format!("Host: {host}\r\nOrigin: http://{host}");
+    for request in
+        [format!("GET /?token={token}"), format!("GET /{token}/main.js"), format!("POST /{token}/traffic")]
+    {
+        assert_eq!(status(&request, &own), "200", "{request}");
+        for wrong in ["", &token[1..], &"0".repeat(token.len())] {
+            assert_eq!(status(&request.replace(token, wrong), &own), "403", "{request} with {wrong:?}");
+        }
+        for headers in [
+            "Host: example.com".into(),
+            format!("Host: {host}\r\nOrigin: http://example.com"),
+            "Accept: */*".into(),
+        ] {
+            assert_eq!(status(&request, &headers), "403", "{request} with {headers}");
+        }
+    }
+    assert_eq!(status(&format!("GET /{token}/../Cargo.toml"), &own), "404");
+    assert_eq!(status(&format!("PUT /{token}/traffic"), &own), "405");
+    for address in ["0.0.0.0:8080", host] {
+        assert_eq!(run("tartan", ["ui", "--no-open", "--listen", address]).code, 2, "{address}");
+    }
+    let mut browser = Browser::start();
+    browser.open(&format!("http://{host}/"));
+    browser.wait_for("document.body?.innerText.includes('the token is missing')");
+}
+
+#[test]
+fn markup_in_names_stays_text_and_boxes_stay_in_place() {
+    const MARKUP: &str = "<img src=x onerror=alert(1)>";
+    let agent = MockAgent::start(empty_report());
+    let (ui, mut browser) = (Ui::start(&["--socket", &agent.socket()]), Browser::start());
+    browser.open(&ui.url);
+    browser.wait_for("texts('#map')[0]?.includes('No connections in this period')");
+    let connect = |names: [(&str, &str); 2], verdict| {
+        let mut report = agent.report.lock().unwrap();
+        let parties = names.map(|(namespace, name)| add_workload(&mut report, namespace, name));
+        add_connection(&mut report, parties, 80, verdict);
+    };
+    connect([("<b>shop", MARKUP), ("data", "db")], Verdict::Deny);
+    browser.click(".edge.denied .stop");
+    browser.wait_for("texts('#details')[0].includes('<b>not</b> supported')");
+    for (selector, text) in [
+        (".box", MARKUP),
+        (".title", "<b>shop"),
+        ("option", "<b>shop"),
+        (".labels", &format!("app={MARKUP}")),
+        ("td", &format!("{MARKUP}-0")),
+    ] {
+        assert_eq!(
+            browser.eval(&format!("texts({selector:?}).some((text) => text.includes({text:?}))")),
+            true,
+            "{selector}"
+        );
+    }
+    assert_eq!(browser.eval("all('main img, main b').length"), 0);
+
+    let before = browser.eval(POSITIONS);
+    connect([("data", "backup"), ("data", "db")], Verdict::Allow);
+    connect([("accounts", "api"), ("data", "archive")], Verdict::Allow);
+    browser.wait_for("all('.box').length === 5");
+    let after = browser.eval(POSITIONS);
+    assert!(
+        before.as_object().unwrap().iter().all(|(name, position)| after[name] == *position),
+        "{before} became {after}"
+    );
+    assert_no_overlap(&mut browser);
+
+    let background = |browser: &mut Browser| browser.eval("getComputedStyle(document.body).backgroundColor");
+    let light = background(&mut browser);
+    browser.click("#theme");
+    assert_ne!(background(&mut browser), light);
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn many_namespaces_collapse_and_open_without_overlapping_labels() {
+    let agent = MockAgent::start(large_cluster());
+    let (ui, mut browser) = (Ui::start(&["--socket", &agent.socket()]), Browser::start());
+    for width in [1280, 1920] {
+        browser.resize(width, 1000);
+        browser.open(&ui.url);
+        browser.wait_for("all('.box.collapsed').length === 50 && all('.edge.denied').length === 5");
+        assert_no_overlap(&mut browser);
+        browser.click("[data-namespace=alerts]");
+        browser.wait_for("all('.box:not(.collapsed)').length >= 10");
+        assert_no_overlap(&mut browser);
+        assert_eq!(browser.eval("all('#map')[0].scrollWidth - all('#map')[0].clientWidth"), Value::from(0));
+    }
+    assert_eq!(browser.errors, [""; 0]);
+}

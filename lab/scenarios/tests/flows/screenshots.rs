@@ -1,0 +1,57 @@
+//! Takes screenshots of the page for review and for the README, and measures how quickly the page responds.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::browser::{Browser, Ui};
+use crate::mock_agent::{MockAgent, large_cluster};
+use crate::page::assert_no_overlap;
+use crate::suggestions::demo;
+
+const MAX_RESPONSE: Duration = Duration::from_secs(1);
+
+/// Writes to `target/screenshots`.
+#[test]
+#[ignore = "measures time: cargo xtask soak"]
+fn the_page_responds_within_a_second() {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("screenshots");
+    std::fs::create_dir_all(&directory).unwrap();
+    let (lab, agent) = (demo(&[]), MockAgent::start(large_cluster()));
+    let (small, large) = (Ui::start(&["--lab", lab.name()]), Ui::start(&["--socket", &agent.socket()]));
+    let mut browser = Browser::start();
+    // The browser's own start is not measured.
+    browser.open(&small.url);
+    browser.wait_for("all('.box').length");
+    let views = [
+        ("demo", Some(&small), "", "all('.box').length === 10"),
+        ("demo-explained", None, ".edge.denied .stop", "all('#details pre').length"),
+        ("demo-nodes", None, "[data-view=nodes]", "all('.node').length === 3"),
+        ("large", Some(&large), "", "all('.box').length === 50"),
+        (
+            "large-namespace",
+            None,
+            "[data-namespace=alerts]",
+            "texts('#flows tbody tr').every((row) => row.includes('alerts/'))",
+        ),
+    ];
+    for (theme, (width, height)) in
+        ["light", "dark"].into_iter().flat_map(|theme| [(theme, (1280, 900)), (theme, (1920, 1080))])
+    {
+        browser.prefer(theme);
+        browser.resize(width, height);
+        for (name, ui, target, is_shown) in views {
+            let start = Instant::now();
+            match ui {
+                Some(ui) => browser.open(&ui.url),
+                None => browser.click(target),
+            }
+            browser.wait_for(is_shown);
+            browser.eval("new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)))");
+            let elapsed = start.elapsed();
+            println!("{name}, {theme}, {width} pixels: {} ms", elapsed.as_millis());
+            browser.screenshot(&directory.join(format!("{name}-{theme}-{width}.png")));
+            assert_no_overlap(&mut browser);
+            assert!(elapsed < MAX_RESPONSE);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! `tartan policy suggest` and `tartan policy lint --unused`, on the demo.
+
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tartan_scenarios::policies::apply;
+use tartan_scenarios::{Lab, inside, wait_until};
+
+use crate::testbed::{TIMEOUT, flows, tartan};
+
+/// The number of the demo's workload pairs and ports, with the denied one.
+const EDGES: usize = 19;
+
+/// Brings up the demo, and waits until all its connections have occurred.
+pub(crate) fn demo(options: &[&str]) -> Lab {
+    let lab = Lab::up("t-demo", &[&["--demo"], options].concat());
+    wait_until("all connections have occurred", TIMEOUT, || flows(&lab, &["--summary"]).len() == EDGES);
+    lab
+}
+
+fn edges<'a>(flows: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
+    let edge = |flow: &Value| {
+        let (from, to) = (&flow["source"], &flow["destination"]);
+        json!([from["pod"], to["workload"], to["port"], flow["verdict"], flow["bytes_received"] != 0])
+            .to_string()
+    };
+    flows.into_iter().map(edge).collect()
+}
+
+#[test]
+fn suggested_policies_keep_observed_connections_and_deny_others() {
+    let lab = demo(&["--family", "dual"]);
+    // The shopper has never called the cart, and no policy of the demo forbids it.
+    let reaches = |pod: &str, server: &str, port| {
+        let connects = |address| {
+            TcpStream::connect_timeout(&SocketAddr::new(address, port), Duration::from_secs(1)).is_ok()
+        };
+        let addresses = lab.addresses(server);
+        inside(&lab.netns(pod), || addresses.into_iter().map(connects).collect::<Vec<_>>())
+    };
+    let suggestion = tartan(&lab, &["policy", "suggest", "--since", "1h"]).ok();
+    assert!(
+        suggestion.stdout.starts_with("# Suggested from the flow log of n1, n2, n3 from 20"),
+        "{suggestion:?}"
+    );
+    assert!(
+        suggestion.stderr.contains("the 11 policies allow 18 of 18") && suggestion.stderr.contains("plan: "),
+        "{suggestion:?}"
+    );
+    assert!(
+        !suggestion.stdout.contains("ipBlock") && !suggestion.stderr.contains("warning"),
+        "{suggestion:?}"
+    );
+    let mut before = edges(&flows(&lab, &[]));
+    before.retain(|edge| edge.contains("denied") || edge.contains("true"));
+    assert_eq!(reaches("shop_shopper-1", "shop/cart-1", 7070), [true; 2]);
+
+    apply(&lab, &suggestion.stdout);
+    let applied = Instant::now();
+    let since_applied = || {
+        let all = flows(&lab, &["--since", &format!("{}ms", applied.elapsed().as_millis())]);
+        // Earlier DNS lookups are still open, but no policy decided them.
+        edges(all.iter().filter(|flow| !flow["policy"].is_null()))
+    };
+    wait_until("every observed connection works again", TIMEOUT, || since_applied().is_superset(&before));
+    let denied = |edges: BTreeSet<String>| {
+        edges.into_iter().filter(|edge| edge.contains("denied")).collect::<Vec<_>>()
+    };
+    assert_eq!(denied(since_applied()), denied(before));
+    assert_eq!(reaches("shop_shopper-1", "shop/cart-1", 7070), [false; 2], "another server");
+    assert_eq!(reaches("shop_frontend-1", "shop/cart-1", 80), [false; 2], "another port");
+    assert_eq!(reaches("shop_frontend-1", "shop/cart-1", 7070), [true; 2]);
+}
+
+#[test]
+fn unused_rules_are_listed_and_unread_nodes_get_no_policies() {
+    let lab = demo(&[]);
+    let unused = tartan(&lab, &["policy", "lint", "--unused", "-o", "json"]);
+    let found: Vec<Value> = unused
+        .json()
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| json!([row["code"], row["rule"]["name"], row["rule"]["index"]]))
+        .collect();
+    assert_eq!((unused.code, found), (1, vec![json!(["RuleUnused", "redis", 1])]));
+    let names = |run: tartan_scenarios::Run| {
+        run.json().as_array().unwrap().iter().map(|it| it["metadata"]["name"].clone()).collect::<Value>()
+    };
+    let suggest = || tartan(&lab, &["policy", "suggest", "-n", "payments", "-o", "json"]);
+    assert_eq!(names(suggest().ok()), json!(["gateway-observed", "ledger-observed"]));
+    // The ledger is on n3.
+    lab.lab(&["fault", "add", "kill", "n3"]).ok();
+    let partial = suggest();
+    assert!(partial.code == 3 && partial.stderr.contains("payments/ledger gets no policy"), "{partial:?}");
+    assert_eq!(names(partial), json!(["gateway-observed"]));
+    assert_eq!(tartan(&lab, &["lab", "up", "--demo", "--preset", "flannel"]).code, 2);
+}

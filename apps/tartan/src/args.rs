@@ -62,7 +62,7 @@ pub(crate) struct Cli {
 /// Flags that go with every verb, before or behind it.
 #[derive(Debug, Args)]
 pub(crate) struct Shared {
-    /// Output format; yaml is for `get`, `import` and `manifest` only
+    /// Output format; yaml is for commands that print objects
     #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, value_name = "FORMAT", default_value_t)]
     pub(crate) output: Output,
     /// The agent's socket [env: TARTAN_SOCKET] [default: /run/tartan/tartand.sock]

@@ -14,7 +14,7 @@ use crate::kubectl::Kubectl;
 use crate::ssh::SshHost;
 use crate::usage::Usage;
 
-/// The number of agents that are asked at once. Each question may be a process.
+/// The number of agents that are asked at once. Each request may run a process.
 const AT_ONCE: usize = 32;
 /// How long a list of agents is used. In Kubernetes, making it takes three calls of kubectl.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ pub(crate) struct Fleet {
     members: Members,
     timeout: Duration,
     list: Mutex<Option<(Instant, AgentList)>>,
-    /// Questions that have timed out and are still waiting. Their nodes are not asked again meanwhile.
+    /// Requests that have timed out and are still waiting. Their nodes are not asked again meanwhile.
     overdue: Mutex<BTreeMap<String, Weak<()>>>,
 }
 
@@ -87,23 +87,23 @@ impl Fleet {
             let start = |(name, agent): &(String, Result<Arc<Agent>, String>)| {
                 let agent =
                     agent.clone().map_err(|reason| unavailable(format!("no agent is running: {reason}")))?;
-                if self.overdue().get(name).is_some_and(|question| question.strong_count() > 0) {
+                if self.overdue().get(name).is_some_and(|request| request.strong_count() > 0) {
                     return Err(self.timed_out());
                 }
                 let ((sender, receiver), running, ask) = (mpsc::channel(), Arc::new(()), ask.clone());
-                let question = Arc::downgrade(&running);
+                let request = Arc::downgrade(&running);
                 thread::Builder::new().spawn(move || {
                     let _running = running;
                     sender.send(ask(&agent).map(|answer| (agent, answer))).is_ok()
                 })?;
-                Ok((receiver, question))
+                Ok((receiver, request))
             };
             let started: Vec<_> = batch.iter().map(start).collect();
             for ((name, _), started) in batch.iter().zip(started) {
-                let answer = started.and_then(|(receiver, question)| {
+                let answer = started.and_then(|(receiver, request)| {
                     receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).unwrap_or_else(
                         |_| {
-                            self.overdue().insert(name.clone(), question);
+                            self.overdue().insert(name.clone(), request);
                             Err(self.timed_out())
                         },
                     )

@@ -27,10 +27,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
     let fleet = Fleet::new(shared, &args.hosts.ssh, NODE_TIMEOUT)?;
     fleet.check()?;
-    let mut random = [0_u8; 16];
-    getrandom::fill(&mut random).context("cannot create a token")?;
-    let token = format!("{:032x}", u128::from_ne_bytes(random));
-    let site = Arc::new(Site::new(token.clone(), Data::new(fleet)));
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
+    // Browsers refuse to run as root.
+    let may_open = !args.no_open && has_display && !nix::unistd::geteuid().is_root();
+    let (token, ticket) = (secret()?, may_open.then(secret).transpose()?);
+    let site = Arc::new(Site::new(token.clone(), ticket.clone(), Data::new(fleet)));
     let limits = Limits { time: REQUEST_TIMEOUT, connections: 64, ..Limits::default() };
     let serving =
         serve_within(&Listen::Loopback(args.listen), site, limits).map_err(|error| match error {
@@ -39,30 +40,26 @@ pub(crate) fn run(shared: &Shared, args: &UiArgs) -> Result<()> {
             }
             other => anyhow!(other),
         })?;
-    let url = format!("http://{}/?token={token}", serving.address().unwrap_or(args.listen));
-    print(&format!("{url}\n"))?;
+    let origin = format!("http://{}", serving.address().unwrap_or(args.listen));
+    print(&format!("{origin}/?token={token}\n"))?;
     say(format_args!("serving the page; press Ctrl-C to stop"));
-    if !args.no_open {
-        open_browser(&url);
+    if !args.no_open && !ticket.is_some_and(|ticket| open_browser(&format!("{origin}/open/{ticket}"))) {
+        say(format_args!("open the URL in a browser on this machine, or forward its port with ssh -L"));
     }
     loop {
         std::thread::park();
     }
 }
 
-fn open_browser(url: &str) {
-    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-    // Browsers refuse to run as root.
-    let may_open = has_display && !nix::unistd::geteuid().is_root();
-    let open = || {
-        Command::new("xdg-open")
-            .arg(url)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()
-    };
-    if !may_open || !open().is_ok_and(|status| status.success()) {
-        say(format_args!("open the URL in a browser on this machine, or forward its port with ssh -L"));
-    }
+fn secret() -> Result<String> {
+    let mut random = [0_u8; 16];
+    getrandom::fill(&mut random).context("cannot create a token")?;
+    Ok(format!("{:032x}", u128::from_ne_bytes(random)))
+}
+
+/// Returns false if no browser could be opened.
+fn open_browser(url: &str) -> bool {
+    let mut command = Command::new("xdg-open");
+    command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
 }

@@ -48,7 +48,10 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
             | Verb::Policy { verb: PolicyVerb::Suggest(_) }
     );
     if shared.output == Output::Yaml && !prints_objects {
-        return Err(Usage("-o yaml is for `get`, `import` and `manifest` only: use -o json".into()).into());
+        return Err(Usage(
+            "-o yaml is for `get`, `import`, `manifest` and `policy suggest` only: use -o json".into(),
+        )
+        .into());
     }
     if shared.cluster.is_some() {
         shared.check_for_cluster(&verb)?;

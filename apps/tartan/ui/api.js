@@ -55,11 +55,11 @@
 
 /**
  * @param {string} name
- * @param {object} question
+ * @param {object} body
  * @returns {Promise<unknown>}
  */
-async function ask(name, question) {
-  const request = fetch(new URL(name, import.meta.url), { method: "POST", body: JSON.stringify(question) });
+async function post(name, body) {
+  const request = fetch(new URL(name, import.meta.url), { method: "POST", body: JSON.stringify(body) });
   const response = await request.catch(() => {
     throw new Error("The command “tartan ui” is not running any more. Start it again, and open the new URL.");
   });
@@ -68,10 +68,10 @@ async function ask(name, question) {
 }
 
 /** @param {object} query */
-export const fetchTraffic = (query) => /** @type {Promise<Traffic>} */ (ask("traffic", query));
+export const fetchTraffic = (query) => /** @type {Promise<Traffic>} */ (post("traffic", query));
 
 /** @param {string} id @param {number | null} period */
 export const fetchExplanation = (id, period) =>
-  /** @type {Promise<Explanation>} */ (ask("explanation", { id, period_ms: period }));
+  /** @type {Promise<Explanation>} */ (post("explanation", { id, period_ms: period }));
 
-export const fetchNodes = () => /** @type {Promise<Nodes>} */ (ask("nodes", {}));
+export const fetchNodes = () => /** @type {Promise<Nodes>} */ (post("nodes", {}));

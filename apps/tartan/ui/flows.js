@@ -43,7 +43,7 @@ export function flowTable(flows, edges) {
       endCell(flow.destination),
       html("td", {}, port(flow.destination.port, flow.protocol)),
       html("td", {}, id === undefined ? verdict : html("button", { type: "button", class: "plain", title: "Explain", "data-select": `edge:${id}` }, verdict)),
-      flow.policy === null ? html("td", { class: "muted" }, isDenied ? "unknown" : "none applies") : twoLines(flow.policy, ruleName(flow)),
+      flow.policy === null ? html("td", { class: "muted" }, isDenied ? "unknown" : "–") : twoLines(flow.policy, ruleName(flow)),
       html("td", { class: "number" }, bytes(flow.bytes_sent)),
       html("td", { class: "number" }, bytes(flow.bytes_received)),
       html("td", {}, flow.end === null ? "open" : isDenied ? "dropped" : "closed"),

@@ -167,7 +167,7 @@ document.addEventListener("click", ({ target }) => target instanceof Element && 
 document.addEventListener("keydown", (event) => {
   const { key, target } = event;
   if (key === "Escape") change({ selected: "" });
-  if (key === "/" && !(target instanceof HTMLInputElement)) {
+  if (key === "/" && !(target instanceof HTMLInputElement && target.type === "search")) {
     event.preventDefault();
     form.querySelector("input")?.focus();
   }

@@ -11,8 +11,8 @@ import { cornerOf, route } from "./routes.js";
 /** @import { Metrics, Route } from "./routes.js" */
 
 /** Sizes in pixels, for a map with frames and for a grid of collapsed namespaces. */
-const FRAMED = { minPitch: 164, maxPitch: 280, gap: 56, rowPitch: 84, height: 48, top: 52 };
-const COLLAPSED = { minPitch: 140, maxPitch: 220, gap: 32, rowPitch: 62, height: 40, top: 16 };
+const FRAMED = { minPitch: 160, maxPitch: 280, gap: 52, rowPitch: 84, height: 48, top: 52 };
+const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 26, rowPitch: 62, height: 40, top: 16 };
 const FRAME = { padding: 14, title: 38 };
 /** With more allowed links than this, they are faint until the user points at a box. */
 const MAX_STRONG_LINKS = 60;
@@ -43,6 +43,11 @@ export class TrafficMap {
     }
   }
 
+  /** The width for the columns. Links within the last one need some room on its right. */
+  get #width() {
+    return this.#element.clientWidth - 8;
+  }
+
   /** Makes the next drawing choose new positions. */
   reset() {
     this.#layout = null;
@@ -61,7 +66,7 @@ export class TrafficMap {
     if (!this.#layout || (isCrowded && !this.isCollapsed)) [this.#layout, this.isCollapsed] = [null, isCrowded];
     this.graph = buildGraph(edges, (other) => !this.isCollapsed || other === namespace);
     const { minPitch } = this.isCollapsed && !namespace ? COLLAPSED : FRAMED;
-    this.#layout ??= new Layout(this.graph, Math.max(3, Math.floor(this.#element.clientWidth / minPitch)));
+    this.#layout ??= new Layout(this.graph, Math.max(3, Math.floor(this.#width / minPitch)));
     this.#layout.extend(this.graph);
     this.#selected = selected;
     this.#draw(this.#layout);
@@ -70,7 +75,7 @@ export class TrafficMap {
   /** @param {Layout} layout @returns {Metrics} */
   #measure(layout) {
     const { minPitch, maxPitch, gap, rowPitch, height, top } = layout.isGrid ? COLLAPSED : FRAMED;
-    const available = this.#element.clientWidth;
+    const available = this.#width;
     const columnPitch = Math.max(minPitch, Math.min(maxPitch, Math.floor(available / layout.columns)));
     const width = Math.round(columnPitch - (gap * columnPitch) / minPitch);
     const left = Math.max(0, (available - layout.columns * columnPitch) / 2) + (columnPitch - width) / 2;

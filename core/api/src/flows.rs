@@ -37,6 +37,13 @@ pub struct FlowQuery {
     pub with_sums: bool,
 }
 
+impl FlowQuery {
+    /// Returns the start of the period, in milliseconds since 1970.
+    pub fn start(&self, now_ms: u64) -> u64 {
+        self.period_ms.map_or(0, |period| now_ms.saturating_sub(period))
+    }
+}
+
 /// One node's answer to a [`FlowQuery`]. Records and sums refer to parties and decisions by their index.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowReport {
@@ -46,6 +53,8 @@ pub struct FlowReport {
     pub nodes: Vec<String>,
     /// The address ranges of all pods.
     pub pools: Vec<Cidr>,
+    /// The address ranges of the pods on this node whose connections are all logged.
+    pub logged: Vec<Cidr>,
     /// How complete the answer is.
     pub coverage: Coverage,
     /// The ends of the connections.
@@ -68,7 +77,7 @@ pub struct Coverage {
     pub records_since: u64,
     /// The time from which the sums include each connection.
     pub sums_since: u64,
-    /// Conntrack events that were lost since the log started, and packets whose bytes the flow cache could not count.
+    /// Conntrack events that were lost in the period, and packets whose bytes the flow cache could not count.
     pub lost_events: u64,
     /// Denied packets that the kernel did not log, because of its rate limit.
     pub lost_denials: u64,
@@ -226,6 +235,8 @@ pub struct Sum {
     pub decision: usize,
     /// Whether another node counts them too.
     pub crossing: Crossing,
+    /// True if the servers have replied.
+    pub is_answered: bool,
     /// The addresses of the latest connection. All connections have its protocol and port.
     pub latest: ConnectionKey,
     /// Some addresses of the end that is not a pod.

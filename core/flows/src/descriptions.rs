@@ -25,7 +25,15 @@ pub(crate) struct End {
     pub(crate) workload: Shared<Party>,
     /// Stands for a previous owner of the address.
     pub(crate) previous: Shared<Party>,
-    pub(crate) since_ms: u64,
+    pub(crate) since: Since,
+}
+
+/// The time from which a pod has had its address, in milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Since {
+    Exactly(u64),
+    /// The pod is older than the log, which started at this time.
+    Before(u64),
 }
 
 /// A [`Description`] whose parts are shared with other connections.
@@ -53,6 +61,7 @@ struct Version {
 #[derive(Debug, Default)]
 pub(crate) struct Descriptions {
     versions: HashMap<ConnectionKey, Vec<Version>>,
+    started_ms: u64,
     count: usize,
     epoch: u64,
     parties: Interner<Party>,
@@ -60,6 +69,10 @@ pub(crate) struct Descriptions {
 }
 
 impl Descriptions {
+    pub(crate) fn new(started_ms: u64) -> Descriptions {
+        Descriptions { started_ms, ..Descriptions::default() }
+    }
+
     /// Records that pods or policies may have changed.
     pub(crate) fn invalidate(&mut self) {
         self.epoch += 1;
@@ -115,9 +128,15 @@ impl Descriptions {
     }
 
     fn end(&mut self, mut party: Party, since_ms: u64) -> End {
+        let since = if since_ms == 0 { Since::Before(self.started_ms) } else { Since::Exactly(since_ms) };
         let Some(name) = &party.pod else {
             let party = self.parties.intern(party);
-            return End { pod: party.clone(), workload: party.clone(), previous: party, since_ms };
+            return End {
+                pod: party.clone(),
+                workload: party.clone(),
+                previous: party,
+                since: Since::Exactly(0),
+            };
         };
         party.workload = Some(workload_name(name, &party.labels));
         let workload = Party { pod: None, node: None, labels: stable_labels(&party.labels), ..party.clone() };
@@ -126,7 +145,7 @@ impl Descriptions {
             pod: self.parties.intern(Party { labels: BTreeMap::new(), ..party }),
             workload: self.parties.intern(workload),
             previous: self.parties.intern(previous),
-            since_ms,
+            since,
         }
     }
 

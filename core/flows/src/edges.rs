@@ -27,6 +27,8 @@ pub struct Edge {
     pub addresses: BTreeSet<IpAddr>,
     /// True if that end may have had further addresses.
     pub has_more_addresses: bool,
+    /// True if a server has replied.
+    pub is_answered: bool,
     /// True if a connection went from one node to another.
     pub crosses_nodes: bool,
     /// The totals.
@@ -38,15 +40,18 @@ impl Edge {
     pub fn by_address(&self) -> Vec<Edge> {
         let with = |address: &IpAddr| {
             let mut edge = self.clone();
+            // Of a pod's address, only the family matters.
+            if address.is_ipv4() != self.latest.client.is_ipv4() {
+                edge.latest.client = *address;
+                edge.latest.server.set_ip(*address);
+            }
             match self.source.kind {
                 PartyKind::Pod => edge.latest.server.set_ip(*address),
                 _ => edge.latest.client = *address,
             }
             edge
         };
-        let of_family =
-            self.addresses.iter().filter(|address| address.is_ipv4() == self.latest.client.is_ipv4());
-        of_family.map(with).chain([self.clone()]).collect()
+        self.addresses.iter().map(with).chain([self.clone()]).collect()
     }
 }
 
@@ -67,14 +72,21 @@ fn identity(party: &Party) -> Identity<'_> {
 pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<Edge> {
     let mut labels: BTreeMap<Identity<'a>, BTreeMap<String, String>> = BTreeMap::new();
     let mut edges = BTreeMap::new();
-    for (report, sum) in
-        reports.into_iter().flat_map(|report| report.sums.iter().map(move |sum| (report, sum)))
-    {
+    let reports: Vec<&FlowReport> = reports.into_iter().collect();
+    let nodes: BTreeSet<&String> = reports.iter().map(|report| &report.node).collect();
+    for (report, sum) in reports.iter().flat_map(|report| report.sums.iter().map(move |sum| (*report, sum))) {
         let ([Some(source), Some(destination)], Some(decision)) =
             (sum.parties.map(|index| report.parties.get(index)), report.decisions.get(sum.decision))
         else {
             continue;
         };
+        // A new pod may connect before the server's node knows it. Its own node counts these connections under its name.
+        let is_counted_by_name = source.kind == PartyKind::UnknownPod
+            && sum.crossing == Crossing::Incoming
+            && source.node.as_ref().is_some_and(|node| nodes.contains(node));
+        if is_counted_by_name && decision.verdict == Verdict::Allow {
+            continue;
+        }
         for party in [source, destination] {
             let common = labels.entry(identity(party)).or_insert_with(|| party.labels.clone());
             common.retain(|key, value| party.labels.get(key) == Some(value));
@@ -91,6 +103,7 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
                 matched: BTreeSet::new(),
                 addresses: BTreeSet::new(),
                 has_more_addresses: false,
+                is_answered: false,
                 crosses_nodes: false,
                 totals: Totals::default(),
             };
@@ -102,6 +115,7 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
         edge.matched.extend(decision.matched.iter().cloned());
         edge.addresses.extend(&sum.addresses);
         edge.has_more_addresses |= sum.addresses.len() >= MAX_ADDRESSES;
+        edge.is_answered |= sum.is_answered;
         edge.crosses_nodes |= sum.crossing != Crossing::Local;
         edge.totals = added(edge.totals, sum.totals);
         let totals = by_crossing.entry(sum.crossing).or_default();

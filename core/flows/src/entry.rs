@@ -8,10 +8,12 @@ use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Party};
 use tartan_dataplane::TrackedConnection;
 use tartan_model::ProtocolNumber;
 
-use crate::descriptions::{Described, End};
+use crate::descriptions::{Described, End, Since};
 use crate::interner::Shared;
 
 const DNS_PORT: u16 = 53;
+/// How long conntrack keeps an idle entry that is not TCP (`nf_conntrack_udp_timeout_stream`, 120 s by default), with a margin.
+const MAX_IDLE_MS: u64 = 180_000;
 
 /// Returns what policies evaluate of a connection.
 pub fn key_of(connection: &TrackedConnection) -> ConnectionKey {
@@ -25,9 +27,20 @@ pub(crate) struct Entry {
     pub(crate) described: Arc<Described>,
     /// True if it comes from the log of denied packets.
     pub(crate) is_denial: bool,
+    /// The time at which an open connection was read from conntrack.
+    pub(crate) read_ms: u64,
 }
 
 impl Entry {
+    pub(crate) fn ended(connection: TrackedConnection, described: Arc<Described>, is_denial: bool) -> Entry {
+        Entry { connection, described, is_denial, read_ms: 0 }
+    }
+
+    /// Returns the last time at which the connection is known to have been open.
+    pub(crate) fn last_ms(&self) -> u64 {
+        self.end_ms().unwrap_or(self.read_ms)
+    }
+
     pub(crate) fn start_ms(&self) -> Option<u64> {
         self.connection.start_us.map(|start| start / 1000)
     }
@@ -36,9 +49,16 @@ impl Entry {
         self.connection.end_us.map(|end| end / 1000)
     }
 
-    /// Returns true if the end got its address after the connection began.
+    /// Returns true if the end got its address after the connection began, or may have.
     fn is_successor(&self, end: &End) -> bool {
-        !self.is_denial && self.start_ms().is_some_and(|start| start < end.since_ms)
+        let began_before = |time| !self.is_denial && self.start_ms().is_some_and(|start| start < time);
+        let idle_ms =
+            if ProtocolNumber(self.connection.protocol) == ProtocolNumber::TCP { 0 } else { MAX_IDLE_MS };
+        match end.since {
+            Since::Exactly(time) => began_before(time),
+            // A connection that was still in use after that time is the pod's own.
+            Since::Before(time) => began_before(time) && self.last_ms() <= time + idle_ms,
+        }
     }
 
     pub(crate) fn pods(&self) -> [&Shared<Party>; 2] {

@@ -12,6 +12,7 @@ mod entry;
 #[cfg(test)]
 mod fixtures;
 mod interner;
+mod losses;
 mod merge;
 mod snapshot;
 mod store;
@@ -22,7 +23,8 @@ mod workload;
 pub use descriptions::Described;
 pub use edges::{Edge, merge_sums};
 pub use entry::key_of;
-pub use merge::{Flow, FlowEnd, Sighting, merge_records};
+pub use losses::{Losses, Lost};
+pub use merge::{Flow, FlowEnd, MAX_CLOCK_DIFFERENCE_MS, Sighting, merge_records};
 pub use snapshot::Snapshot;
 pub use store::FlowStore;
 pub use workload::{stable_labels, workload_name};

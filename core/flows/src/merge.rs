@@ -9,7 +9,7 @@ use tartan_model::Path;
 
 /// Records with the same addresses are of one connection if their periods are at most this far apart. This allows for nodes
 /// whose clocks differ.
-const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
+pub const MAX_CLOCK_DIFFERENCE_MS: u64 = 10_000;
 
 /// Identifies one node's record of a connection, in this and in later answers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -68,7 +68,7 @@ pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> V
         |report: &'a FlowReport| report.records.iter().filter_map(|record| Seen::new(report, record));
     let mut all: Vec<Seen<'a>> = reports.into_iter().flat_map(of_report).collect();
     // The first node on a connection's way knows the client's own address, and the Service.
-    all.sort_by_key(|seen| (seen.record.is_denial, seen.is_local(1) && !seen.is_local(0), seen.record.start));
+    all.sort_by_key(|seen| (seen.record.is_denial, !seen.is_local(0), seen.is_local(1), seen.record.start));
     let mut by_tuple: HashMap<Tuple, Vec<(usize, &Seen<'a>)>> = HashMap::new();
     for (index, seen) in all.iter().enumerate() {
         by_tuple.entry(seen.record.original).or_default().push((index, seen));
@@ -79,24 +79,31 @@ pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> V
         if is_used.get(index) == Some(&true) {
             continue;
         }
-        let Record { original, translated, .. } = *first.record;
-        // Policies see a packet after destination NAT, and before masquerading.
-        let tuples = [translated, Tuple { client: original.client, ..translated }];
-        let mut later: Vec<(usize, &Seen<'a>)> =
-            tuples.iter().filter_map(|tuple| by_tuple.get(tuple)).flatten().copied().collect();
-        later.retain(|(other, seen)| {
-            *other > index && is_used.get(*other) == Some(&false) && first.overlaps(seen)
-        });
-        later.sort_by_key(|(_, seen)| {
-            first.record.start.unwrap_or(0).abs_diff(seen.record.start.unwrap_or(0))
-        });
         let mut flow = first.flow();
-        for (other, seen) in later {
-            let is_same_source =
-                |known: &Sighting| known.node == seen.node && known.is_denial == seen.record.is_denial;
-            if !flow.sightings.iter().any(is_same_source) {
-                seen.add_to(&mut flow);
-                is_used.get_mut(other).into_iter().for_each(|is_used| *is_used = true);
+        // A node that forwards a NodePort changes the addresses again.
+        let mut hops = vec![first];
+        while let Some(hop) = hops.pop() {
+            let Record { original, translated, .. } = *hop.record;
+            // Policies see a packet after destination NAT, and before masquerading.
+            let tuples = [translated, Tuple { client: original.client, ..translated }];
+            let mut later: Vec<(usize, &Seen<'a>)> =
+                tuples.iter().filter_map(|tuple| by_tuple.get(tuple)).flatten().copied().collect();
+            later.retain(|(other, seen)| {
+                *other > index && is_used.get(*other) == Some(&false) && first.overlaps(seen)
+            });
+            // Conntrack's records come first, because they show which denials were earlier attempts.
+            later.sort_by_key(|(_, seen)| {
+                (
+                    seen.record.is_denial,
+                    first.record.start.unwrap_or(0).abs_diff(seen.record.start.unwrap_or(0)),
+                )
+            });
+            for (other, seen) in later {
+                if seen.is_new_to(&flow) {
+                    seen.add_to(&mut flow);
+                    is_used.get_mut(other).into_iter().for_each(|is_used| *is_used = true);
+                    hops.extend((seen.record.translated != seen.record.original).then_some(seen));
+                }
             }
         }
         flows.push(flow);
@@ -118,19 +125,19 @@ impl<'a> Seen<'a> {
     }
 
     fn overlaps(&self, other: &Seen<'_>) -> bool {
-        // Conntrack's entry shows that a connection passed. If it also was answered, an earlier denial was another attempt.
         let begins_in_time = |one: &Record, other: &Record| {
             one.start
                 .zip(other.end)
                 .is_none_or(|(start, end)| start <= end.saturating_add(MAX_CLOCK_DIFFERENCE_MS))
         };
-        let is_earlier_attempt = other.record.is_denial
-            && !self.record.is_denial
-            && self.node == other.node
-            && other.record.end < self.record.start;
-        begins_in_time(self.record, other.record)
-            && begins_in_time(other.record, self.record)
-            && !is_earlier_attempt
+        begins_in_time(self.record, other.record) && begins_in_time(other.record, self.record)
+    }
+
+    /// Returns false if the flow has this node's record already, or if the node let it pass after this denial.
+    fn is_new_to(&self, flow: &Flow<'_>) -> bool {
+        let Record { is_denial, end, .. } = *self.record;
+        let mut of_node = flow.sightings.iter().filter(|known| known.node == self.node);
+        !of_node.any(|known| known.is_denial == is_denial || is_denial && end < known.start)
     }
 
     fn sighting(&self) -> Sighting {
@@ -159,12 +166,13 @@ impl<'a> Seen<'a> {
     fn add_to(&self, flow: &mut Flow<'a>) {
         let own = self.flow();
         if self.is_local(1) && !self.record.is_denial {
-            let is_other_server = own.destination != flow.destination;
+            // The server's node has let the connection pass, whatever the client's node predicted.
+            let is_corrected = flow.decision.verdict == Verdict::Deny
+                || own.destination != flow.destination
+                    && (own.decision.rule.is_some() || own.destination.party.kind == PartyKind::UnknownPod);
             flow.destination = own.destination;
-            if is_other_server && flow.decision.verdict == Verdict::Allow {
-                let is_known = own.destination.party.kind != PartyKind::UnknownPod;
-                flow.decision =
-                    if own.decision.rule.is_some() || !is_known { own.decision } else { flow.decision };
+            if is_corrected && !flow.sightings.iter().any(|known| known.is_denial) {
+                flow.decision = own.decision;
             }
         }
         if self.record.is_denial {

@@ -54,9 +54,12 @@ impl Snapshot {
         let mut skipped = 0;
         for (connection, found) in tracked.into_iter().filter(|(connection, _)| known.insert(connection.id)) {
             match found.or_else(|| late.get(&key_of(&connection)).cloned()) {
-                Some(Some(described)) => {
-                    finished.entries.push(Arc::new(Entry { connection, described, is_denial: false }))
-                }
+                Some(Some(described)) => finished.entries.push(Arc::new(Entry {
+                    connection,
+                    described,
+                    is_denial: false,
+                    read_ms: now_ms,
+                })),
                 Some(None) => {}
                 None => skipped += 1,
             }
@@ -66,11 +69,12 @@ impl Snapshot {
         for Part { entries, sums: part, .. } in
             [&mut finished, &mut denied].into_iter().filter(|_| query.with_sums)
         {
-            entries.iter().for_each(|entry| part.add(entry, &node, now_ms));
+            entries.iter().for_each(|entry| part.add(entry, &node));
             sums.extend(part.all.drain().map(|(key, sum)| Sum {
                 parties: key.parties.each_ref().map(|party| tables.parties.index(party)),
                 decision: tables.decisions.index(&key.decision),
                 crossing: key.crossing,
+                is_answered: key.is_answered,
                 latest: sum.latest,
                 addresses: sum.addresses,
                 totals: sum.totals,
@@ -82,10 +86,20 @@ impl Snapshot {
         let omitted = selected.len().saturating_sub(query.limit.min(MAX_RECORDS));
         let records = selected.iter().skip(omitted).map(|entry| tables.record(entry, &node)).collect();
         let parts = if query.denied { vec![&denied] } else { vec![&finished, &denied] };
+        let unanswered = finished.sums.unanswered_dropped_until.max(denied.sums.unanswered_dropped_until);
+        let gaps = [(finished.sums.dropped_until, "older"), (unanswered, "unanswered or denied")]
+            .into_iter()
+            .filter(|(until, _)| query.with_sums && *until >= Some(query.start(now_ms)))
+            .map(|(_, kind)| {
+                format!(
+                    "node {node} saw too many workload pairs and ports, so its sums lack {kind} connections"
+                )
+            });
         let coverage = Coverage {
+            gaps: gaps.collect(),
             now: now_ms,
             records_since: parts.iter().map(|part| part.evicted_until).fold(started_ms, u64::max),
-            sums_since: started_ms.max(finished.sums.dropped_until).max(denied.sums.dropped_until),
+            sums_since: started_ms.max(finished.sums.dropped_until.unwrap_or_default()),
             skipped,
             omitted: omitted as u64,
             ..Coverage::default()

@@ -41,10 +41,9 @@ impl History {
         let is_full = self.entries.len() >= self.capacity;
         let oldest = self.entries.pop_front_if(|_| is_full);
         if let Some(oldest) = &oldest {
-            let end = oldest.end_ms().unwrap_or_default();
-            self.sums.add(oldest, node, end);
+            self.sums.add(oldest, node);
             self.evicted += 1;
-            self.evicted_until = self.evicted_until.max(end);
+            self.evicted_until = self.evicted_until.max(oldest.last_ms());
         }
         self.entries.push_back(Arc::new(entry));
         oldest
@@ -78,7 +77,7 @@ impl FlowStore {
         FlowStore {
             node,
             started_ms: now_us / 1000,
-            descriptions: Descriptions::default(),
+            descriptions: Descriptions::new(now_us / 1000),
             finished: History::new(MAX_FINISHED),
             denied: History::new(MAX_DENIED),
             denied_index: HashMap::new(),
@@ -114,7 +113,7 @@ impl FlowStore {
         let described =
             self.find(&connection).unwrap_or_else(|| Some(self.share(describe(&key_of(&connection))?)));
         if let Some(described) = described {
-            self.finished.push(Entry { connection, described, is_denial: false }, &self.node);
+            self.finished.push(Entry::ended(connection, described, false), &self.node);
         }
     }
 
@@ -151,7 +150,7 @@ impl FlowStore {
             bytes: Some(bytes),
         };
         self.denied_index.insert((protocol, ends), position);
-        if let Some(oldest) = self.denied.push(Entry { connection, described, is_denial: true }, &self.node) {
+        if let Some(oldest) = self.denied.push(Entry::ended(connection, described, true), &self.node) {
             let key = (oldest.connection.protocol, oldest.connection.original);
             if self.denied_index.get(&key).is_some_and(|position| *position < self.denied.evicted) {
                 self.denied_index.remove(&key);
@@ -162,7 +161,7 @@ impl FlowStore {
     /// Copies what a query needs, for another thread. `tracked` are conntrack's entries, read before its latest events.
     pub fn snapshot(&self, query: FlowQuery, tracked: Vec<TrackedConnection>, now_us: u64) -> Snapshot {
         let now_ms = now_us / 1000;
-        let since_ms = query.period_ms.map_or(0, |period| now_ms.saturating_sub(period));
+        let since_ms = query.start(now_ms);
         let recent = tracked
             .into_iter()
             .filter(|connection| connection.end_us.is_none_or(|end| end / 1000 >= since_ms));

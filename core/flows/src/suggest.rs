@@ -13,7 +13,7 @@ use crate::workload::NAME_LABELS;
 
 type Labels = BTreeMap<String, String>;
 
-/// Labels that tell apart several installations or parts of one application.
+/// Labels that distinguish several installations or parts of one application.
 const QUALIFYING_LABELS: [&str; 4] =
     ["com.docker.compose.project", "app.kubernetes.io/instance", "app.kubernetes.io/component", "component"];
 
@@ -123,10 +123,11 @@ impl<'a> Suggester<'a> {
         if side == Side::Ingress && peer.kind == PartyKind::Node && !edge.crosses_nodes {
             return;
         }
-        if !protocol.has_ports() {
+        if !protocol.has_ports() || edge.latest.server.port() == 0 {
             let (from, to) = (full_name(&edge.source), full_name(&edge.destination));
+            let (port, what) = if protocol.has_ports() { (" port 0", "port") } else { ("", "protocol") };
             self.warnings.insert(format!(
-                "{protocol} from {from} to {to} is left out: a NetworkPolicy cannot name that protocol"
+                "{protocol}{port} from {from} to {to} is left out: a NetworkPolicy cannot name that {what}"
             ));
             return;
         }
@@ -199,7 +200,7 @@ impl<'a> Suggester<'a> {
         if let Some(other) = other_match(&selector).filter(|_| !selector.is_empty()) {
             let (name, other) = (full_name(party), full_name(other));
             self.warnings.insert(format!(
-                "the labels of {name} also select {other}; add a label that tells them apart"
+                "the labels of {name} also select {other}; add a label that distinguishes them"
             ));
         }
         self.selectors.insert(key, selector.clone());

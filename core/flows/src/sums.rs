@@ -4,11 +4,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use tartan_api::flows::{ConnectionKey, Crossing, Decision, Party, PartyKind, Totals};
+use tartan_model::Family;
 
 use crate::entry::{Entry, key_of};
 use crate::interner::Shared;
 
-/// Maximum number of sums. When it is reached, the quarter that was updated longest ago is dropped.
+/// Maximum number of sums. When it is reached, a quarter is dropped: first those of unanswered connections, so that a port
+/// scan cannot displace real traffic, and then the oldest.
 const MAX_SUMS: usize = 8_192;
 /// A sum with this many addresses may have had more.
 pub(crate) const MAX_ADDRESSES: usize = 17;
@@ -18,8 +20,11 @@ pub(crate) struct SumKey {
     pub(crate) parties: [Shared<Party>; 2],
     pub(crate) decision: Shared<Decision>,
     pub(crate) crossing: Crossing,
+    pub(crate) is_answered: bool,
     protocol: u8,
     port: u16,
+    /// Set if one end is not a pod, so that each family has its own room for addresses.
+    family: Option<Family>,
 }
 
 #[derive(Debug, Clone)]
@@ -32,29 +37,33 @@ pub(crate) struct SumValue {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sums {
     pub(crate) all: HashMap<SumKey, SumValue>,
-    /// The latest time in any dropped sum.
-    pub(crate) dropped_until: u64,
+    /// The latest time in any dropped sum of answered connections.
+    pub(crate) dropped_until: Option<u64>,
+    /// The latest time in any dropped sum of unanswered or denied connections.
+    pub(crate) unanswered_dropped_until: Option<u64>,
 }
 
 impl Sums {
-    /// Adds a connection. One that is open counts until `now_ms`.
-    pub(crate) fn add(&mut self, entry: &Entry, node: &str, now_ms: u64) {
+    pub(crate) fn add(&mut self, entry: &Entry, node: &str) {
         let latest = key_of(&entry.connection);
-        let key = SumKey {
-            parties: entry.workloads().map(Shared::clone),
-            decision: entry.decision(node).clone(),
-            crossing: entry.crossing(node),
-            protocol: latest.protocol,
-            port: latest.server.port(),
-        };
-        if self.all.len() >= MAX_SUMS && !self.all.contains_key(&key) {
-            self.drop_oldest();
-        }
-        let ends = key.parties.iter().zip([latest.client, latest.server.ip()]);
+        let parties = entry.workloads().map(Shared::clone);
+        let ends = parties.iter().zip([latest.client, latest.server.ip()]);
         let address =
             ends.filter(|(party, _)| party.kind != PartyKind::Pod).map(|(_, address)| address).next();
+        let key = SumKey {
+            parties,
+            decision: entry.decision(node).clone(),
+            crossing: entry.crossing(node),
+            is_answered: entry.connection.is_answered,
+            protocol: latest.protocol,
+            port: latest.server.port(),
+            family: address.map(Family::of),
+        };
+        if self.all.len() >= MAX_SUMS && !self.all.contains_key(&key) {
+            self.make_room();
+        }
         let [bytes_sent, bytes_received] = entry.connection.bytes.unwrap_or_default();
-        let last = entry.end_ms().unwrap_or(now_ms);
+        let last = entry.last_ms();
         let totals = Totals {
             connections: 1,
             bytes_sent,
@@ -77,14 +86,24 @@ impl Sums {
     pub(crate) fn since(&self, time_ms: u64) -> Sums {
         let recent = self.all.iter().filter(|(_, sum)| sum.totals.last >= time_ms);
         let all = recent.map(|(key, sum)| (key.clone(), sum.clone())).collect();
-        Sums { all, dropped_until: self.dropped_until }
+        Sums { all, ..*self }
     }
 
-    fn drop_oldest(&mut self) {
-        let mut times: Vec<u64> = self.all.values().map(|sum| sum.totals.last).collect();
-        let limit = *times.select_nth_unstable(MAX_SUMS / 4).1;
-        self.all.retain(|_, sum| sum.totals.last > limit);
-        self.dropped_until = self.dropped_until.max(limit);
+    fn make_room(&mut self) {
+        let rank = |key: &SumKey, sum: &SumValue| (key.is_answered, sum.totals.last);
+        let mut ranks: Vec<(bool, u64)> = self.all.iter().map(|(key, sum)| rank(key, sum)).collect();
+        let (lower, limit, _) = ranks.select_nth_unstable(MAX_SUMS / 4);
+        // All open connections have the same time.
+        let mut ties = 1 + lower.iter().filter(|rank| *rank == limit).count();
+        self.all.retain(|key, sum| {
+            let is_tie = rank(key, sum) == *limit && ties > 0;
+            ties -= usize::from(is_tie);
+            let is_dropped = is_tie || rank(key, sum) < *limit;
+            let until =
+                if key.is_answered { &mut self.dropped_until } else { &mut self.unanswered_dropped_until };
+            *until = (*until).max(is_dropped.then_some(sum.totals.last));
+            !is_dropped
+        });
     }
 }
 

@@ -27,6 +27,9 @@ impl FromStr for ProtocolNumber {
 }
 
 impl ProtocolNumber {
+    /// The Transmission Control Protocol.
+    pub const TCP: ProtocolNumber = ProtocolNumber(6);
+
     /// Returns the name of the protocol, or its number if it has no name here.
     pub fn word(self) -> String {
         let named = PROTOCOLS.iter().find(|(_, number)| *number == self.0);

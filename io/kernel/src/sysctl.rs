@@ -98,6 +98,15 @@ impl Settings {
         saved.get(&key.path())?.parse().ok()
     }
 
+    /// Restores the original value of a sysctl that Tartan has changed, and leaves the sysctl to the administrator from then on.
+    pub(crate) fn release(&self, key: &SysctlKey) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let mut saved = old_values(file)?;
+        let Some(old) = saved.remove(&key.path()) else { return Ok(()) };
+        restore(&self.folder, &Saved { key: key.path(), old, now: None })?;
+        tartan_files::replace(file, &serde_json::to_vec_pretty(&saved)?, 0o644)
+    }
+
     /// Writes a sysctl, unless it already has the wanted value.
     pub(crate) fn set(&self, netns: Option<BorrowedFd<'_>>, wanted: &Sysctl) -> Result<(), Refused> {
         in_namespace(netns, || self.set_here(wanted).map_err(|error| Refused::from_io(&error)))

@@ -27,7 +27,7 @@ Examples:
   tartan --lab lab flows                  # all nodes of a lab
   kubectl tartan flows -o json --follow   # all nodes, one object a line
 
-A connection that two nodes saw is listed once. Standard error tells how far back the answer reaches, and how many events were lost. If a node does not answer, the others are shown and the exit code is 3.")]
+A connection that two nodes saw is listed once. Standard error reports how far back the answer reaches, and how many events were lost. If a node does not answer, the others are shown and the exit code is 3.")]
 pub(crate) struct FlowsArgs {
     /// Only connections that were open within this time, such as 90s, 5m or 2h [default: all, or none with --follow]
     #[arg(long, value_name = "DURATION", value_parser = period)]
@@ -82,7 +82,7 @@ Examples:
   tartan policy suggest -n shop --since 1h >shop.yaml
   tartan plan -f shop.yaml
 
-Each workload with traffic gets a policy that allows its observed connections and nothing else. Connections that did not occur in the period, such as a weekly backup, will be denied: review the output before you apply it. The exit code is 1 if the policies would deny an observed connection.")]
+Each workload with traffic gets a policy that allows its observed connections. Connections that did not occur in the period, such as a weekly backup, will be denied: review the output before you apply it. The exit code is 1 if the policies would deny an observed or established connection.")]
 pub(crate) struct SuggestArgs {
     /// Only write policies for this namespace
     #[arg(short, long, value_name = "NAMESPACE")]

@@ -1,13 +1,15 @@
 //! The flow logs of several nodes, and what their answers leave out.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::Result;
 use serde::Serialize;
 use tartan_api::flows::{Coverage, FlowQuery, FlowReport};
 use tartan_api::rpc::{Failure, FailureCode, Request};
-use tartan_flows::{Edge, Flow, merge_records, merge_sums};
+use tartan_flows::{Edge, Flow, MAX_CLOCK_DIFFERENCE_MS, merge_records, merge_sums};
 use tartan_model::Cidr;
 
 use super::rows::time;
@@ -25,6 +27,8 @@ pub(crate) struct ClusterLog {
     /// An agent that has answered.
     agent: Arc<Agent>,
     missing: BTreeMap<String, String>,
+    /// The time that the query took.
+    duration_ms: u64,
 }
 
 /// How far back an answer reaches, and what it lacks.
@@ -46,7 +50,7 @@ impl ClusterLog {
     /// # Errors
     /// Fails if none answers.
     pub(crate) fn read(fleet: &Fleet, query: &FlowQuery) -> Result<ClusterLog> {
-        let request = Request::Flows(query.clone());
+        let (request, start) = (Request::Flows(query.clone()), Instant::now());
         let mut replies =
             fleet.ask(move |agent| agent.ask_if_known::<FlowReport>(&request, "has no flow log"))?;
         let missing = replies.missing();
@@ -65,7 +69,13 @@ impl ClusterLog {
         // Two names may lead to one machine.
         reports.sort_by(|one, other| one.node.cmp(&other.node));
         reports.dedup_by(|one, other| one.node == other.node);
-        Ok(ClusterLog { query: query.clone(), reports, agent, missing })
+        Ok(ClusterLog {
+            query: query.clone(),
+            reports,
+            agent,
+            missing,
+            duration_ms: super::millis(start.elapsed()),
+        })
     }
 
     pub(crate) fn agent(&self) -> &Agent {
@@ -84,7 +94,13 @@ impl ClusterLog {
         self.reports.first().map(|report| report.pools.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn has_node(&self, node: &str) -> bool {
+    /// Returns true if the answers have all connections of a pod's address.
+    pub(crate) fn observes(&self, node: &str, address: IpAddr) -> bool {
+        let of_node = self.reports.iter().filter(|report| report.node == node);
+        of_node.flat_map(|report| &report.logged).any(|range| range.contains(address))
+    }
+
+    fn has_node(&self, node: &str) -> bool {
         self.reports.iter().any(|report| report.node == node)
     }
 
@@ -107,7 +123,7 @@ impl ClusterLog {
         let sum = |count: fn(&Coverage) -> u64| all().map(count).fold(0, u64::saturating_add);
         let since = |coverage: &Coverage| {
             let kept = if self.query.with_sums { coverage.sums_since } else { coverage.records_since };
-            kept.max(self.query.period_ms.map_or(0, |period| coverage.now.saturating_sub(period)))
+            kept.max(self.query.start(coverage.now))
         };
         let mut warnings: Vec<String> =
             all().flat_map(|it| it.gaps.clone()).collect::<BTreeSet<_>>().into_iter().collect();
@@ -123,12 +139,21 @@ impl ClusterLog {
         }
         let known: BTreeSet<&String> = self.reports.iter().flat_map(|report| &report.nodes).collect();
         let others: Vec<&String> = known
-            .into_iter()
+            .iter()
+            .copied()
             .filter(|node| !self.has_node(node) && !self.missing.contains_key(*node))
             .collect();
-        if !others.is_empty() {
+        // A host that did not answer may have another name as a node.
+        if others.len() > self.missing.keys().filter(|name| !known.contains(name)).count() {
             let advice = "include them with --ssh, or omit --node";
             warnings.push(format!("the cluster has other nodes ({}); {advice}", listed(others.into_iter())));
+        }
+        let times = || all().map(|it| it.now);
+        let skew = times().max().zip(times().min()).map_or(0, |(latest, earliest)| latest - earliest);
+        if skew > MAX_CLOCK_DIFFERENCE_MS + self.duration_ms {
+            warnings.push(
+                "the nodes' clocks differ by more than 10 s, so connections may be listed twice".into(),
+            );
         }
         Reach {
             since: time(all().map(since).max().unwrap_or_default()),

@@ -18,8 +18,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const OVERLAP: Duration = Duration::from_secs(3);
 /// The longest period that is read again after a node did not answer.
 const MAX_CATCH_UP: Duration = Duration::from_secs(120);
-/// How often the number of lost events is reported while it grows.
-const LOSS_INTERVAL: Duration = Duration::from_secs(10);
+/// How often lost events are reported. Each loss is part of the queries of at least this time.
+const LOSS_INTERVAL: Duration = OVERLAP;
 
 pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result<()> {
     let (mut printed, mut services) = (Printed::default(), ServiceNames::default());
@@ -117,22 +117,23 @@ impl Printed {
 /// Reports on standard error when problems appear.
 struct Notes {
     shown: Vec<String>,
-    lost: (u64, Instant),
+    /// The last time at which lost events were reported.
+    lost_at: Instant,
 }
 
 impl Notes {
     fn new(log: &ClusterLog) -> Notes {
         let reach = log.reach();
         reach.print();
-        Notes { shown: reach.problems(), lost: (reach.lost_events, Instant::now()) }
+        Notes { shown: reach.problems(), lost_at: Instant::now() }
     }
 
     fn update(&mut self, log: &ClusterLog) {
         let reach = log.reach();
         self.show(reach.problems());
-        if reach.lost_events > self.lost.0 && self.lost.1.elapsed() >= LOSS_INTERVAL {
-            say(format_args!("warning: {} more events were lost", reach.lost_events - self.lost.0));
-            self.lost = (reach.lost_events, Instant::now());
+        if reach.lost_events > 0 && self.lost_at.elapsed() >= LOSS_INTERVAL {
+            say(format_args!("warning: {} events were lost since {}", reach.lost_events, reach.since));
+            self.lost_at = Instant::now();
         }
     }
 

@@ -1,6 +1,6 @@
 //! Finds pods that exist now and can stand for the workloads of an edge, so that today's policies can be evaluated for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
@@ -8,28 +8,34 @@ use tartan_api::flows::{ConnectionKey, Decision, DirectedRule, Evaluation, Party
 use tartan_api::rpc::Request;
 use tartan_flows::suggest::Cluster;
 use tartan_flows::{Edge, workload_name};
-use tartan_model::Cidr;
 use tartan_objects::object::Object;
 
+use super::ClusterLog;
 use crate::ask::Agent;
 
 /// The pods of the cluster.
 pub(crate) struct CurrentPods {
     pub(crate) cluster: Cluster,
+    /// The namespaces and names of the workloads whose traffic the log lacks in part, because of a pod's node or network.
+    pub(crate) unobserved: BTreeSet<(String, String)>,
     /// By namespace and workload.
     addresses: BTreeMap<(Option<String>, Option<String>), Vec<IpAddr>>,
 }
 
 impl CurrentPods {
-    pub(crate) fn read(agent: &Agent, pools: Vec<Cidr>) -> Result<CurrentPods> {
-        let mut pods =
-            CurrentPods { cluster: Cluster { pods: Vec::new(), pools }, addresses: BTreeMap::new() };
-        for row in agent.all_endpoints()? {
+    pub(crate) fn read(log: &ClusterLog) -> Result<CurrentPods> {
+        let cluster = Cluster { pods: Vec::new(), pools: log.pools() };
+        let mut pods = CurrentPods { cluster, unobserved: BTreeSet::new(), addresses: BTreeMap::new() };
+        for row in log.agent().all_endpoints()? {
+            let workload = workload_name(row.pod.name.as_str(), &row.labels);
+            if !row.addresses.iter().all(|address| log.observes(&row.node, *address)) {
+                pods.unobserved.insert((row.pod.namespace.to_string(), workload.clone()));
+            }
             let party = Party {
                 kind: PartyKind::Pod,
                 namespace: Some(row.pod.namespace.to_string()),
                 pod: Some(row.pod.name.to_string()),
-                workload: Some(workload_name(row.pod.name.as_str(), &row.labels)),
+                workload: Some(workload),
                 node: Some(row.node),
                 labels: row.labels,
             };

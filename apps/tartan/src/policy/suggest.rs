@@ -20,18 +20,18 @@ use crate::output::{Output, json, print, print_text, say};
 
 pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
     let log = ClusterLog::read(&Fleet::new(shared, &args.hosts.ssh, NODE_TIMEOUT)?, &sums_of(args.since))?;
-    let (pods, edges, reach) = (CurrentPods::read(log.agent(), log.pools())?, log.edges(), log.reach());
-    let allowed: Vec<&Edge> = edges.iter().filter(|edge| edge.verdict == Verdict::Allow).collect();
-    let is_wanted = |party: &Party| {
-        args.namespace.as_ref().is_none_or(|name| party.namespace.as_deref() == Some(name.as_str()))
-    };
+    let (pods, edges, reach) = (CurrentPods::read(&log)?, log.edges(), log.reach());
+    let is_wanted = |namespace: &str| args.namespace.as_ref().is_none_or(|name| name.as_str() == namespace);
+    let is_in_wanted = |party: &Party| party.namespace.as_deref().is_some_and(is_wanted);
+    let concerned = edges.iter().filter(|edge| is_in_wanted(&edge.source) || is_in_wanted(&edge.destination));
+    let (allowed, mut warnings) = working_edges(&log, &pods, concerned)?;
     // A policy that is written from a part of a workload's traffic would cut the rest.
-    let is_unread =
-        |pod: &&Party| is_wanted(pod) && !pod.node.as_deref().is_some_and(|node| log.has_node(node));
-    let unread: BTreeSet<String> = pods.cluster.pods.iter().filter(is_unread).map(full_name).collect();
+    let unobserved = pods.unobserved.iter().filter(|(namespace, _)| is_wanted(namespace));
+    let unobserved: BTreeSet<String> =
+        unobserved.map(|(namespace, name)| format!("{namespace}/{name}")).collect();
     let mut suggester = Suggester::new(&pods.cluster);
     let policies =
-        suggester.restrict(&allowed, |party| is_wanted(party) && !unread.contains(&full_name(party)));
+        suggester.restrict(&allowed, |party| is_in_wanted(party) && !unobserved.contains(&full_name(party)));
     let objects = objects_of(&policies)?;
     if shared.output == Output::Json {
         print(&json(&objects)?)?;
@@ -40,10 +40,11 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
         print_text(&format!("# Suggested from {}.\n{documents}", reach.summary()))?;
     }
     reach.print();
-    suggester.warnings().iter().for_each(|warning| say(format_args!("warning: {warning}")));
-    unread.iter().for_each(|name| {
-        say(format_args!("warning: {name} gets no policy, because not all its nodes were read"))
-    });
+    warnings.extend(suggester.warnings());
+    warnings.extend(unobserved.iter().map(|name| {
+        format!("{name} gets no policy, because the flow log of one of its nodes or networks was not read")
+    }));
+    warnings.iter().for_each(|warning| say(format_args!("warning: {warning}")));
     let is_safe = if objects.is_empty() {
         say(format_args!(
             "note: no policy is suggested; `tartan flows --summary` lists the observed connections"
@@ -63,43 +64,67 @@ pub(crate) fn objects_of(policies: &[Policy]) -> Result<Vec<Object>> {
     Ok(policies.iter().map(parse).collect::<Result<Vec<_>>>()?.concat())
 }
 
-/// Reports what the policies would change. Returns false if they would deny an observed connection that is allowed now.
-fn check(log: &ClusterLog, pods: &CurrentPods, objects: Vec<Object>, edges: &[&Edge]) -> Result<bool> {
-    let (before, _) = pods.evaluate(log.agent(), Vec::new(), edges)?;
-    let (after, _) = pods.evaluate(log.agent(), objects.clone(), edges)?;
-    let (mut kept, mut cut, mut unchecked) = (0, 0, 0);
-    for ((edge, before), after) in edges.iter().zip(before).zip(after) {
-        let (from, to, protocol) =
-            (full_name(&edge.source), full_name(&edge.destination), ProtocolNumber(edge.latest.protocol));
-        let port =
-            if protocol.has_ports() { format!(" port {}", edge.latest.server.port()) } else { String::new() };
-        match before.zip(after).map(|(before, after)| (before.verdict, after.verdict)) {
-            Some((_, Verdict::Allow)) => kept += 1,
-            Some((Verdict::Allow, Verdict::Deny)) => {
-                cut += 1;
-                say(format_args!("warning: the policies would deny {from} to {to}, {protocol}{port}"));
-            }
-            Some((Verdict::Deny, Verdict::Deny)) => {
-                say(format_args!("warning: another policy now denies {from} to {to}, {protocol}{port}"));
-            }
-            None => unchecked += 1,
+/// Returns the edges that the policies must allow, and warnings about the others that were not denied.
+fn working_edges<'a>(
+    log: &ClusterLog,
+    pods: &CurrentPods,
+    edges: impl Iterator<Item = &'a Edge>,
+) -> Result<(Vec<&'a Edge>, BTreeSet<String>)> {
+    let allowed: Vec<&Edge> = edges.filter(|edge| edge.verdict == Verdict::Allow).collect();
+    let (decisions, _) = pods.evaluate(log.agent(), Vec::new(), &allowed)?;
+    let (mut working, mut warnings) = (Vec::new(), BTreeSet::new());
+    for (edge, now) in allowed.into_iter().zip(decisions) {
+        if now.is_some_and(|now| now.verdict == Verdict::Deny) {
+            warnings.insert(format!("{} is left out, because a policy denies it now", describe(edge)));
+        } else if !edge.is_answered && ProtocolNumber(edge.latest.protocol) == ProtocolNumber::TCP {
+            let (from, to) = (full_name(&edge.source), full_name(&edge.destination));
+            warnings.insert(format!(
+                "TCP ports of {to} that never accepted a connection from {from} are left out"
+            ));
+        } else {
+            working.push(edge);
         }
     }
+    Ok((working, warnings))
+}
+
+fn describe(edge: &Edge) -> String {
+    let protocol = ProtocolNumber(edge.latest.protocol);
+    let port =
+        if protocol.has_ports() { format!(" port {}", edge.latest.server.port()) } else { String::new() };
+    format!("{protocol}{port} from {} to {}", full_name(&edge.source), full_name(&edge.destination))
+}
+
+/// Reports what the policies would change. Returns false if they would deny an observed or an established connection.
+fn check(log: &ClusterLog, pods: &CurrentPods, objects: Vec<Object>, edges: &[&Edge]) -> Result<bool> {
+    let variants: Vec<Edge> = edges.iter().copied().flat_map(Edge::by_address).collect();
+    let variants: Vec<&Edge> = variants.iter().collect();
+    let (decisions, _) = pods.evaluate(log.agent(), objects.clone(), &variants)?;
+    let with_verdict = |verdict| -> BTreeSet<String> {
+        let all = variants.iter().zip(&decisions);
+        let found = all.filter(|(_, decision)| decision.as_ref().is_some_and(|it| it.verdict == verdict));
+        found.map(|(edge, _)| describe(edge)).collect()
+    };
+    let cut = with_verdict(Verdict::Deny);
+    cut.iter().for_each(|edge| say(format_args!("warning: the policies would deny {edge}")));
+    let kept = with_verdict(Verdict::Allow).difference(&cut).count();
+    let total = edges.iter().map(|edge| describe(edge)).collect::<BTreeSet<_>>().len();
+    let rest = match total - kept - cut.len() {
+        0 => String::new(),
+        unchecked => format!(" ({unchecked} not checked, because their pods are gone)"),
+    };
     let count = objects.len();
+    say(format_args!(
+        "note: the {count} policies allow {kept} of {total} observed workload pairs and ports{rest}"
+    ));
     let plan: Plan = log.agent().ask(&Request::Plan { objects })?;
     let closed = plan.verdicts.iter().filter(|change| change.after == Verdict::Deny).count();
     let opened = plan.verdicts.len() - closed;
-    let rest = if unchecked > 0 {
-        format!(" ({unchecked} not checked, because their pods are gone)")
-    } else {
-        String::new()
-    };
-    say(format_args!(
-        "note: the {count} policies allow {kept} of {} observed workload pairs and ports{rest}",
-        edges.len()
-    ));
     say(format_args!(
         "note: plan: {closed} verdicts change to deny, and {opened} to allow; `tartan plan -f FILE` lists them"
     ));
-    Ok(cut == 0)
+    if !plan.connections.is_empty() {
+        say(format_args!("warning: plan: {} established connections would be cut", plan.connections.len()));
+    }
+    Ok(cut.is_empty() && plan.connections.is_empty())
 }

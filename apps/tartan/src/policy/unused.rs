@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use tartan_api::explain::{RuleName, Side};
 use tartan_api::flows::DirectedRule;
+use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::LintRow;
 use tartan_flows::Edge;
 
@@ -17,7 +18,7 @@ use crate::verbs::show;
 
 pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
     let log = ClusterLog::read(&Fleet::new(shared, &args.ssh, NODE_TIMEOUT)?, &sums_of(args.since))?;
-    let (pods, edges, reach) = (CurrentPods::read(log.agent(), log.pools())?, log.edges(), log.reach());
+    let (pods, edges, reach) = (CurrentPods::read(&log)?, log.edges(), log.reach());
     // Policies may have been added or edited since a connection began, so it is evaluated again. Each external address is,
     // because different rules may allow them. The rules that were recorded count too: they cover pods that are gone.
     let variants: Vec<Edge> = edges.iter().flat_map(Edge::by_address).collect();
@@ -35,8 +36,21 @@ pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
             message: format!("no connection needed this {side} rule since {}", reach.since),
         }
     };
-    let rows: Vec<LintRow> = rules.into_iter().filter(is_unused).map(row).collect();
+    // A policy without a namespace may select any pod.
+    let is_observed = |it: &DirectedRule| {
+        let may_select = |other: &String| it.rule.namespace.as_ref().is_none_or(|own| own.as_str() == other);
+        !pods.unobserved.iter().any(|(namespace, _)| may_select(namespace))
+    };
+    let (unused, unknown): (Vec<_>, Vec<_>) = rules.into_iter().filter(is_unused).partition(is_observed);
+    let rows: Vec<LintRow> = unused.into_iter().map(row).collect();
     show(shared, &rows, || table::render(&rows))?;
     reach.print();
+    if !unknown.is_empty() {
+        let message = format!(
+            "{} more rules cannot be checked, because their pods may be on nodes or in networks whose flow log was not read",
+            unknown.len()
+        );
+        return Err(Failure { code: FailureCode::TryAgain, message }.into());
+    }
     log.require_all().map(|()| if rows.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

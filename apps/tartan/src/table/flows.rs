@@ -74,8 +74,20 @@ impl Rows for FlowRow {
 }
 
 impl Rows for EdgeRow {
-    const HEADER: &[&str] =
-        &["SOURCE", "DESTINATION", "PORT", "VERDICT", "CONNECTIONS", "SENT", "RECEIVED", "LAST", "POLICY"];
+    const HEADER: &[&str] = &[
+        "SOURCE",
+        "DESTINATION",
+        "PORT",
+        "VERDICT",
+        "CONNECTIONS",
+        "SENT",
+        "RECEIVED",
+        "FIRST",
+        "LAST",
+        "POLICY",
+    ];
+    const BRIEF: &[&str] =
+        &["SOURCE", "DESTINATION", "PORT", "VERDICT", "CONNECTIONS", "SENT", "RECEIVED", "POLICY"];
     const PLURAL: &str = "connections";
     fn cells(&self) -> Vec<String> {
         vec![
@@ -86,6 +98,7 @@ impl Rows for EdgeRow {
             self.connections.to_string(),
             bytes(self.bytes_sent),
             bytes(self.bytes_received),
+            self.first.clone(),
             self.last.clone(),
             policy(&self.decision),
         ]

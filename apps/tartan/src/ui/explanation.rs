@@ -20,7 +20,7 @@ pub(super) struct EdgeExplanation {
 
 impl EdgeExplanation {
     pub(super) fn new(log: &ClusterLog, edge: &Edge) -> Result<EdgeExplanation> {
-        let pods = CurrentPods::read(log.agent(), log.pools())?;
+        let pods = CurrentPods::read(log)?;
         let key = pods
             .connection(edge)
             .context("today's policies cannot be evaluated, because the pods no longer exist")?;

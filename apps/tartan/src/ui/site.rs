@@ -1,9 +1,10 @@
 //! The page's URLs, and who may use them.
 //!
 //! The page is at `/?token=TOKEN`, and its files and data are below `/TOKEN/`. A cookie would also be sent to other ports of
-//! this machine.
+//! this machine. The browser is opened with `/open/TICKET`, which works once, because other users can read its arguments.
 
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 use serde::Serialize;
@@ -17,6 +18,7 @@ macro_rules! files {
 }
 
 const INDEX: &str = include_str!("../../ui/index.html");
+const REDIRECT: &str = r#"<!doctype html><meta http-equiv="refresh" content="0; url=/?token={token}">"#;
 const FILES: [(&str, &str); 15] = files![
     "api.js",
     "details.js",
@@ -50,20 +52,28 @@ const HEADERS: [(&str, &str); 5] = [
 
 pub(super) struct Site {
     token: String,
+    /// `None` unless a browser is opened.
+    ticket: Option<String>,
+    is_ticket_used: AtomicBool,
     data: Data,
 }
 
 impl Site {
-    pub(super) fn new(token: String, data: Data) -> Site {
-        Site { token, data }
+    pub(super) fn new(token: String, ticket: Option<String>, data: Data) -> Site {
+        Site { token, ticket, is_ticket_used: AtomicBool::new(false), data }
     }
 
-    /// Compares in constant time.
-    fn is_token(&self, text: &str) -> bool {
-        let difference =
-            text.bytes().zip(self.token.bytes()).fold(0, |all, (one, other)| all | (one ^ other));
-        text.len() == self.token.len() && std::hint::black_box(difference) == 0
+    /// Returns true once for the ticket.
+    fn redeem(&self, text: &str) -> bool {
+        self.ticket.as_ref().is_some_and(|ticket| is_secret(text, ticket))
+            && !self.is_ticket_used.swap(true, Ordering::Relaxed)
     }
+}
+
+/// Compares in constant time.
+fn is_secret(text: &str, secret: &str) -> bool {
+    let difference = text.bytes().zip(secret.bytes()).fold(0, |all, (one, other)| all | (one ^ other));
+    text.len() == secret.len() && std::hint::black_box(difference) == 0
 }
 
 /// Returns true if a `Host` header names this machine. Any other name may have been made to resolve to it (DNS rebinding). The
@@ -91,13 +101,16 @@ impl Handler for Site {
                 "this page is served only to its own origin on the loopback interface\n",
             ));
         }
+        if head.path().strip_prefix("/open/").is_some_and(|ticket| self.redeem(ticket)) {
+            return None;
+        }
         let token = match head.path() {
             "/" => head.query().split('&').find_map(|pair| pair.strip_prefix("token=")),
             path => path.split('/').nth(1),
         };
         let refusal =
             || Reply::text(403, "the token is missing or wrong; open the URL that `tartan ui` printed\n");
-        (!token.is_some_and(|token| self.is_token(token))).then(refusal)
+        (!token.is_some_and(|token| is_secret(token, &self.token))).then(refusal)
     }
 
     fn headers(&self) -> &'static [(&'static str, &'static str)] {
@@ -105,12 +118,9 @@ impl Handler for Site {
     }
 
     fn handle(&self, path: &str, _accept: &str) -> Reply {
-        if path == "/" {
-            return Reply {
-                status: 200,
-                content_type: "text/html; charset=utf-8",
-                body: INDEX.replace("{token}", &self.token),
-            };
+        if path == "/" || path.starts_with("/open/") {
+            let body = if path == "/" { INDEX } else { REDIRECT }.replace("{token}", &self.token);
+            return Reply { status: 200, content_type: "text/html; charset=utf-8", body };
         }
         let Some((name, text)) = FILES.iter().find(|(name, _)| *name == below_token(path)) else {
             return Reply::text(404, "not found\n");
@@ -134,10 +144,10 @@ impl Handler for Site {
 }
 
 fn answer<Q: DeserializeOwned, A: Serialize>(body: &[u8], ask: impl FnOnce(Q) -> Result<A>) -> Reply {
-    let Ok(question) = serde_json::from_slice(body) else {
+    let Ok(request) = serde_json::from_slice(body) else {
         return Reply::text(400, "the request is not valid\n");
     };
-    match ask(question).and_then(|answer| Ok(serde_json::to_string(&answer)?)) {
+    match ask(request).and_then(|answer| Ok(serde_json::to_string(&answer)?)) {
         Ok(body) => Reply { status: 200, content_type: "application/json", body },
         Err(error) => Reply::text(503, format!("{error:#}\n")),
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tartan_api::flows::{Coverage, FlowQuery, FlowReport};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_dataplane::TrackedConnection;
-use tartan_flows::Snapshot;
+use tartan_flows::{Lost, Snapshot};
 use tartan_model::Attachment;
 use tartan_objects::network::Network;
 
@@ -20,7 +20,7 @@ use crate::state::unix_micros;
 
 /// Maximum number of open connections that a query examines, and of closed ones that conntrack still has.
 const MAX_TRACKED: usize = 32_768;
-/// Maximum time that a query spends on each of its two kinds of catching up.
+/// Maximum time that a query spends waiting for unread events, and again describing connections whose start was missed.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 /// The kernel collects logged packets for 50 ms before it reports them.
 const DENIAL_DELAY: Duration = Duration::from_millis(70);
@@ -49,7 +49,7 @@ impl FlowQueries {
         let (source, denied) = self.ask(Needs::DENIALS, |view| {
             Ok((view.flows.recorder()?.source(), view.kernel.denied_by_policies().to_vec()))
         })?;
-        let (tracked, skipped) = read_tracked(&source)?;
+        let (tracked, skipped) = read_tracked(&source, &query)?;
         thread::sleep(DENIAL_DELAY.saturating_sub(start.elapsed()));
         // Reading the table makes conntrack destroy the entries that have expired.
         let deadline = Instant::now() + CATCH_UP_TIME;
@@ -57,10 +57,8 @@ impl FlowQueries {
         while has_backlog()? && Instant::now() < deadline {}
         let (mut snapshot, context) = self.ask(Needs::NOTHING, move |view| {
             let recorder = view.flows.recorder()?;
-            Ok((
-                recorder.snapshot(query, tracked),
-                context(view, recorder.lost_events(), recorder.lost_denials(&denied)),
-            ))
+            let lost = recorder.lost(&query, view.kernel.uncounted_packets(), &denied);
+            Ok((recorder.snapshot(query, tracked), context(view, lost)))
         })?;
         self.describe_missed(&mut snapshot)?;
         let report = snapshot.report();
@@ -68,11 +66,12 @@ impl FlowQueries {
         let coverage = Coverage {
             lost_events,
             lost_denials,
-            gaps,
+            gaps: [gaps, report.coverage.gaps].concat(),
             skipped: report.coverage.skipped + skipped,
             ..report.coverage
         };
-        Ok(encode(&FlowReport { nodes: context.nodes, pools: context.pools, coverage, ..report }))
+        let FlowReport { nodes, pools, logged, .. } = context;
+        Ok(encode(&FlowReport { nodes, pools, logged, coverage, ..report }))
     }
 
     fn describe_missed(&self, snapshot: &mut Snapshot) -> Result<(), Failure> {
@@ -96,11 +95,12 @@ impl FlowQueries {
     }
 }
 
-/// Returns the logged connections in conntrack's table, and the number of those that exceed the limits.
-fn read_tracked(source: &Source) -> Result<(Vec<TrackedConnection>, u64), Failure> {
+/// Returns the logged connections of the period in conntrack's table, and the number of those that exceed the limits.
+fn read_tracked(source: &Source, query: &FlowQuery) -> Result<(Vec<TrackedConnection>, u64), Failure> {
     let (mut tracked, mut open, mut closed, mut skipped) = (Vec::new(), 0, 0, 0);
+    let since_ms = query.start(unix_micros() / 1000);
     let is_wanted = |connection: &TrackedConnection| {
-        if !source.is_logged(connection) {
+        if connection.end_us.is_some_and(|end| end / 1000 < since_ms) || !source.is_logged(connection) {
             return false;
         }
         let count = if connection.end_us.is_some() { &mut closed } else { &mut open };
@@ -114,9 +114,9 @@ fn read_tracked(source: &Source) -> Result<(Vec<TrackedConnection>, u64), Failur
 }
 
 /// Returns the parts of an answer that do not come from the log itself.
-fn context(view: &View<'_>, lost_events: u64, lost_denials: u64) -> FlowReport {
+fn context(view: &View<'_>, lost: Lost) -> FlowReport {
     let world = view.state.world();
-    let mut gaps = Vec::new();
+    let (mut gaps, mut logged) = (Vec::new(), Vec::new());
     for network in world.networks.iter() {
         let name = &network.name;
         if !network.flow_log {
@@ -125,16 +125,18 @@ fn context(view: &View<'_>, lost_events: u64, lost_denials: u64) -> FlowReport {
             gaps.push(format!(
                 "connections within the bridge of network {name} are missing; run: modprobe br_netfilter"
             ));
+        } else {
+            logged.extend(network.ranges());
         }
     }
     gaps.extend(view.denials.failure().map(|reason| format!("denied connections are missing: {reason}")));
-    let uncounted = view.kernel.uncounted_packets();
     FlowReport {
         nodes: world.peers.iter().map(|node| node.name.to_string()).collect(),
         pools: world.networks.iter().flat_map(Network::ranges).collect(),
+        logged,
         coverage: Coverage {
-            lost_events: lost_events + uncounted,
-            lost_denials,
+            lost_events: lost.events,
+            lost_denials: lost.denials,
             gaps,
             ..Coverage::default()
         },

@@ -10,7 +10,7 @@ use tartan_api::flows::{ConnectionKey, FlowQuery};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{Denial, TrackedConnection};
 use tartan_decide::{World, query};
-use tartan_flows::{Described, FlowStore, Snapshot, key_of};
+use tartan_flows::{Described, FlowStore, Losses, Lost, Snapshot, key_of};
 use tartan_kernel::{ConnectionEvents, ConnectionTable, FlowLogError};
 use tartan_model::Cidr;
 use tracing::warn;
@@ -58,8 +58,7 @@ pub(crate) struct Recorder {
     /// The time of the next step, or `None` if the last one found nothing.
     next_step: Option<Instant>,
     has_backlog: bool,
-    /// The kernel's count of denied packets at the start, plus those that it has logged since.
-    known_denials: u64,
+    losses: RefCell<Losses>,
     /// The time of the last search for orphaned counters, and the number of events that were lost until then.
     cleanup: (Instant, u64),
 }
@@ -84,7 +83,9 @@ impl Recorder {
             drained_us: now_us,
             next_step: None,
             has_backlog: false,
-            known_denials: count_denials(&kernel.denied_by_policies().unwrap_or_default()),
+            losses: RefCell::new(Losses::new(count_denials(
+                &kernel.denied_by_policies().unwrap_or_default(),
+            ))),
             cleanup: (now, 0),
         })
     }
@@ -149,7 +150,7 @@ impl Recorder {
     }
 
     pub(super) fn record_denial(&mut self, world: &World, denial: &Denial) {
-        self.known_denials += 1;
+        self.losses.get_mut().add_logged_denial(unix_micros() / 1000);
         let ends = [denial.source, denial.destination].map(|end| world.policy.assigned_address(end));
         if has_logged_end(&self.ranges, ends)
             && let Some(packet) = query::describe_denial(world, denial)
@@ -206,9 +207,16 @@ impl Recorder {
         self.events.lost()
     }
 
-    /// Returns the number of denied packets that the kernel has counted but not logged.
-    pub(crate) fn lost_denials(&self, counters: &[(Option<Direction>, u64)]) -> u64 {
-        count_denials(counters).saturating_sub(self.known_denials)
+    /// Returns what was lost in a query's period. `uncounted` are the packets whose bytes the flow cache could not count.
+    pub(crate) fn lost(
+        &self,
+        query: &FlowQuery,
+        uncounted: u64,
+        denied: &[(Option<Direction>, u64)],
+    ) -> Lost {
+        let (mut losses, now_ms) = (self.losses.borrow_mut(), unix_micros() / 1000);
+        losses.update(self.lost_events() + uncounted, count_denials(denied), now_ms);
+        losses.since(query.start(now_ms))
     }
 }
 

@@ -84,3 +84,43 @@ fn a_cut_connection_is_denied_and_keeps_its_bytes() {
         (Verdict::Deny, Some([100, 200]), Some(500_000))
     );
 }
+
+#[test]
+fn a_connection_that_passes_after_a_denied_attempt_is_allowed() {
+    let open = |second| TrackedConnection { end_us: None, ..connection(40_000, 80, second * SECOND) };
+    let reports = [("n1", 1), ("n2", 2)].map(|(node, second)| {
+        let mut store = FlowStore::new(node.into(), 0);
+        // The client's node predicts a denial, and the server never replies.
+        let tracked = TrackedConnection { is_answered: false, ..open(second) };
+        store.describe(crate::key_of(&tracked), Some(denial("a", "web")), [0, 2 * SECOND]);
+        if node == "n2" {
+            store.deny(6, tracked.original, [60, 0], denial("a", "web"), SECOND);
+        }
+        store.snapshot(everything(), vec![tracked], 5 * SECOND).report()
+    });
+    let found: Vec<_> =
+        merge_records(&reports).iter().map(|flow| (flow.decision.verdict, flow.end)).collect();
+    assert_eq!(found, [(Verdict::Allow, None), (Verdict::Deny, Some(1000))]);
+}
+
+#[test]
+fn a_connection_through_a_third_node_appears_once() {
+    let seen = connection(40_000, 80, SECOND);
+    let to_node_port = [seen.original[0], "198.18.0.3:30080".parse().unwrap()];
+    let to_server = ["198.18.0.3:61000".parse().unwrap(), seen.original[1]];
+    let hops = [
+        ("n2", to_server, to_server, Some(0)),
+        ("n3", to_node_port, to_server, None),
+        ("n1", to_node_port, to_node_port, Some(1)),
+    ];
+    let reports = hops.map(|(node, original, translated, forwarder)| {
+        let mut description = description("a", "web");
+        if let Some(end) = forwarder {
+            description.parties[end] =
+                Party { kind: PartyKind::Node, node: Some("n3".into()), ..Party::default() };
+        }
+        report(node, &[(TrackedConnection { original, translated, ..seen }, description)])
+    });
+    let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
+    assert_eq!([flow.source.address, flow.destination.address], seen.original);
+}

@@ -66,7 +66,7 @@ fn old_connections_become_sums_and_do_not_displace_denials() {
 }
 
 #[test]
-fn a_denied_port_scan_stays_bounded_and_shortens_the_reported_period() {
+fn a_denied_port_scan_stays_bounded_and_is_reported() {
     let mut store = store();
     for port in 1..=30_000 {
         store.deny(
@@ -79,7 +79,7 @@ fn a_denied_port_scan_stays_bounded_and_shortens_the_reported_period() {
     }
     assert_eq!((store.denied.entries.len(), store.denied_index.len()), (MAX_DENIED, MAX_DENIED));
     let report = store.snapshot(everything(), Vec::new(), 30_000 * SECOND).report();
-    assert!(report.sums.len() <= 8192 && report.coverage.sums_since > 20_000_000, "{:?}", report.coverage);
+    assert!(report.sums.len() <= 8192 && report.coverage.gaps.len() == 1, "{:?}", report.coverage);
 }
 
 #[test]
@@ -114,5 +114,32 @@ fn queries_select_by_period_names_port_and_limit() {
         let report = store.snapshot(query.clone(), Vec::new(), 12 * SECOND).report();
         let ports: Vec<u16> = report.records.iter().map(|record| record.original.server.port()).collect();
         assert_eq!((ports, report.coverage.omitted), (expected, u64::from(query.limit == 1)), "{query:?}");
+    }
+}
+
+#[test]
+fn a_port_scan_does_not_displace_the_sums_of_real_traffic() {
+    let mut store = store();
+    store.finish(connection(40_000, 80, SECOND), |_| Some(description("a", "web")));
+    let probe =
+        |port| TrackedConnection { is_answered: false, end_us: None, ..connection(port, port, 9 * SECOND) };
+    let probes: Vec<TrackedConnection> = (1000..11_000).map(probe).collect();
+    probes.iter().for_each(|it| store.describe(key_of(it), Some(description("b", "web")), [0, 9 * SECOND]));
+    let report = store.snapshot(everything(), probes, 10 * SECOND).report();
+    assert!(report.sums.len() > 6000 && report.sums.iter().any(|sum| sum.latest.server.port() == 80));
+    assert_eq!((report.coverage.sums_since, report.coverage.gaps.len()), (0, 1));
+}
+
+#[test]
+fn a_pod_that_is_older_than_the_log_gets_only_connections_that_were_in_use_since() {
+    for (protocol, end, expected) in
+        [(6, 99, None), (6, 101, Some("a-1")), (17, 200, None), (17, 400, Some("a-1"))]
+    {
+        let mut store = FlowStore::new("n1".into(), 100 * SECOND);
+        let older =
+            TrackedConnection { protocol, end_us: Some(end * SECOND), ..connection(40_000, 80, SECOND) };
+        store.finish(older, |_| Some(description("a", "web")));
+        let report = store.snapshot(everything(), Vec::new(), 500 * SECOND).report();
+        assert_eq!(clients(&report), [expected.map(String::from)], "{protocol} until {end}");
     }
 }

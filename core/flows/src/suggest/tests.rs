@@ -36,7 +36,8 @@ spec:
     # ops/web
     - from:
         - namespaceSelector:
-            matchLabels: {kubernetes.io/metadata.name: ops}
+            matchLabels:
+              kubernetes.io/metadata.name: ops
           podSelector:
             matchLabels: {'on': 'true', run: '1'}
       ports:

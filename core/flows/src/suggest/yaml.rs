@@ -53,7 +53,8 @@ fn rule_lines(rule: &Rule, own_namespace: &str) -> Vec<String> {
             }
             Peer::Pods { namespace, selector } => lines.extend([
                 "  - namespaceSelector:".into(),
-                format!("      matchLabels: {{kubernetes.io/metadata.name: {}}}", scalar(namespace)),
+                "      matchLabels:".into(),
+                format!("        kubernetes.io/metadata.name: {}", scalar(namespace)),
                 "    podSelector:".into(),
                 format!("      matchLabels: {}", mapping(selector)),
             ]),

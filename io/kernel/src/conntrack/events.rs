@@ -76,11 +76,8 @@ impl ConnectionEvents {
     /// Restores the sysctls that [`ConnectionEvents::open`] has changed, also in a previous agent.
     pub(crate) fn restore_sysctls(settings: &Settings) {
         for key in SWITCHES {
-            let path = key.path();
-            if let Some(Err(error)) =
-                settings.before(&key).map(|value| settings.set(None, &Sysctl { key, value }))
-            {
-                tracing::warn!("cannot restore the sysctl {path}: {error}");
+            if let Err(error) = settings.release(&key) {
+                tracing::warn!("cannot restore the sysctl {}: {error}", key.path());
             }
         }
     }

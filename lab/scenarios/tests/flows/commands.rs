@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 use socket2::Type;
 use tartan_model::Family;
-use tartan_scenarios::{metrics, run_command};
+use tartan_scenarios::run_command;
 
 use crate::testbed::{Testbed, flows, lines, set, tartan};
 
@@ -115,10 +115,16 @@ fn follow_prints_new_connections_and_then_their_ends() {
 fn the_flow_log_can_be_switched_off_and_on() {
     let bed = Testbed::new("--preset canal");
     let accounting = || bed.lab.on_node("n1", &["cat", "/proc/sys/net/netfilter/nf_conntrack_acct"]);
-    let active = || metrics::samples(&bed.lab.file("n1", "metrics.sock"))["tartan_flow_log_active"];
+    let metric = bed.serve_metrics();
+    let active = || metric("tartan_flow_log_active");
     assert_eq!((accounting().trim(), active()), ("1", 1.0));
     set(&bed.lab, "flowLog", false);
     assert_eq!((accounting().trim(), active()), ("0", 0.0));
+    // From now on, the sysctl belongs to the administrator again.
+    bed.lab.on_node("n1", &["sh", "-c", "echo 1 >/proc/sys/net/netfilter/nf_conntrack_acct"]);
+    bed.lab.configure("n1", "# restarted");
+    bed.lab.wait_until_healthy(&["n1"]);
+    assert_eq!(accounting().trim(), "1");
     let refused = tartan(&bed.lab, &["flows"]);
     assert!(refused.code == 1 && refused.stderr.contains("flowLog: true"), "{refused:?}");
     let _older = bed.in_client(|| bed.connect(10_000, bed.server(Family::Ipv4)));

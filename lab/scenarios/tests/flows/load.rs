@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use socket2::{SockRef, Type};
 use tartan_model::Family;
-use tartan_scenarios::{Container, figures, metrics};
+use tartan_scenarios::{Container, figures};
 
 use crate::testbed::{Testbed, bound, enter, flows, flush_conntrack, set, tartan};
 
@@ -63,6 +63,7 @@ fn scan(bed: &Testbed, ports: std::ops::Range<u16>) {
 #[test]
 fn memory_is_bounded_and_lost_events_are_counted() {
     let bed = Testbed::new("--preset flannel");
+    let metric = bed.serve_metrics();
     let agent = bed.lab.agent("n1");
     let lost = || bed.lab.status("n1")["flow_log"]["lost_events"].as_u64().unwrap();
     let idle = peak_kib(agent);
@@ -74,7 +75,8 @@ fn memory_is_bounded_and_lost_events_are_counted() {
     bed.in_client(|| flood(&bed, |count| count >= 50_000));
     let logged = peak_kib(agent) - idle;
     let (run, _) = during_flood(&bed, || tartan(&bed.lab, &["--node", "n1", "flows", "-o", "json"]).ok());
-    flows(&bed.lab, &["--node", "n1", "--summary"]);
+    let sums = flows(&bed.lab, &["--node", "n1", "--summary", "--port", "7000"]);
+    assert!(sums[0]["connections"].as_u64() > Some(100_000), "the scans displaced {sums:?}");
     let queried = peak_kib(agent) - idle;
     println!(
         "the log took {logged} KiB, and {queried} KiB with a query of {} records",
@@ -89,10 +91,7 @@ fn memory_is_bounded_and_lost_events_are_counted() {
     kill(Pid::from_raw(agent), Signal::SIGCONT).unwrap();
     let after = lost();
     assert!(after - before >= 20_000, "{before} and then {after} events were lost");
-    assert!(
-        metrics::samples(&bed.lab.file("n1", "metrics.sock"))["tartan_flow_log_lost_events_total"]
-            >= after as f64
-    );
+    assert!(metric("tartan_flow_log_lost_events_total") >= after as f64);
     let note = tartan(&bed.lab, &["--node", "n1", "flows", "--port", "1"]).ok().stderr;
     let reported: u64 =
         note.split("; ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok()).unwrap();

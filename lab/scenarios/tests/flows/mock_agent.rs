@@ -177,6 +177,7 @@ pub(crate) fn add_connection(report: &mut FlowReport, parties: [usize; 2], port:
         parties,
         decision,
         crossing: Crossing::Local,
+        is_answered: verdict == Verdict::Allow,
         latest,
         addresses: [].into(),
         totals,

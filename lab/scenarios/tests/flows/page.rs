@@ -81,8 +81,7 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     browser.wait_for(&format!(
         "{BOXES}.includes('dns') && texts('#flows tbody tr').some((row) => row.includes('53/udp'))"
     ));
-    browser.press("/");
-    browser.press("x");
+    ["/", "x", "y"].into_iter().for_each(|key| browser.press(key));
     browser.wait_for("texts('#map')[0].includes('No connection matches')");
 
     apply(&lab, policy.as_str().unwrap());

@@ -12,7 +12,9 @@ use tartan_scenarios::policies::apply;
 use tartan_scenarios::{Lab, programs, wait_until};
 use tartan_vm::test_on_each_release;
 
-use crate::testbed::{PORT, TIMEOUT, Testbed, bound, flows, flush_conntrack, lines, service, set, tartan};
+use crate::testbed::{
+    PORT, TIMEOUT, Testbed, bound, flows, flush_conntrack, lines, service, set, tartan, wait_until_active,
+};
 
 const ETHERNET_HEADER: u64 = 14;
 /// Each connection has its own port, below those that the kernel assigns.
@@ -50,8 +52,9 @@ fn measure(bed: &Testbed, each: usize, measured: &mut BTreeMap<u16, Measured>) {
             let port = FIRST_PORT + u16::try_from(measured.len()).unwrap();
             let target = if through_service { service(family) } else { bed.server(family) };
             let before = interface_bytes();
-            // 1 % of the smallest connection exceeds a neighbor solicitation, which the interface would count too.
-            bed.exchange(kind, port, target, 16 + number % 7, 1000 + number % 101);
+            // 1 % of the smallest connection exceeds the few neighbor and multicast reports that the interface may count too.
+            let count = if each > 100 { 24 } else { 160 };
+            bed.exchange(kind, port, target, count + number % 7, 1100 + number % 101);
             let after = interface_bytes();
             measured.insert(
                 port,
@@ -192,7 +195,8 @@ fn assert_denials_are_recorded(bed: &Testbed) {
         }
     });
     let denied = flows(&bed.lab, &["--port", "22"]);
-    let ports: Vec<u64> = denied.iter().map(|flow| flow["source"]["port"].as_u64().unwrap()).collect();
+    let mut ports: Vec<u64> = denied.iter().map(|flow| flow["source"]["port"].as_u64().unwrap()).collect();
+    ports.sort_unstable();
     assert!(ports.iter().copied().eq((0..DENIED).map(|number| 5000 + u64::from(number))), "{ports:?}");
     for flow in &denied {
         let found = json!([
@@ -230,7 +234,7 @@ fn an_open_connection_is_listed_and_ends_when_a_policy_cuts_it() {
 #[test]
 fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
     // Each node's block has room for one pod.
-    let pools = "pools=[{cidr: 10.7.0.0/29, blockSize: 30}]";
+    let pools = "pools=[{cidr: 10.7.0.0/28, blockSize: 30}]";
     let lab = Lab::up("t-flows-reuse", &["--preset", "canal", "--nodes", "2", "--pods", "0", "--set", pools]);
     lab.lab(&["pod", "add", "server", "--node", "n2"]).ok();
     let server = SocketAddr::new(lab.addresses("default/server")[0], 80);
@@ -251,11 +255,18 @@ fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
     }
     assert_eq!(clients(&["--pod", "second"]), json!(["second"]));
     // A new agent finds both connections in conntrack, and knows only the second pod.
-    lab.lab(&["fault", "add", "kill", "n1"]).ok();
-    lab.lab(&["fault", "clear"]).ok();
-    wait_until("the flow log is active", TIMEOUT, || lab.status("n1")["flow_log"]["active"] == true);
+    let restart = |node| {
+        lab.lab(&["fault", "add", "kill", node]).ok();
+        lab.lab(&["fault", "clear"]).ok();
+        wait_until_active(&lab, node);
+    };
+    restart("n1");
     assert_eq!(clients(&["--node", "n1"]), json!([null, "second"]));
-    ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&lab, node));
     assert_eq!(clients(&["--node", "n2"]), json!(["first", "second"]));
+    // The other node cannot know since when that pod has had the address. It knows the end of a connection to a second.
+    std::thread::sleep(Duration::from_secs(1));
+    restart("n2");
+    assert_eq!(clients(&["--node", "n2"]), json!([null, null]));
+    ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&lab, node));
     assert_eq!(clients(&["--pod", "second"]), json!(["second"]));
 }

@@ -96,5 +96,8 @@ fn unused_rules_are_listed_and_unread_nodes_get_no_policies() {
     let partial = suggest();
     assert!(partial.code == 3 && partial.stderr.contains("payments/ledger gets no policy"), "{partial:?}");
     assert_eq!(names(partial), json!(["gateway-observed"]));
+    // One node's log cannot show that a rule is unused on the others.
+    let unknown = tartan(&lab, &["--node", "n1", "policy", "lint", "--unused", "-o", "json"]);
+    assert_eq!((unknown.code, unknown.json()), (3, json!([])), "{unknown:?}");
     assert_eq!(tartan(&lab, &["lab", "up", "--demo", "--preset", "flannel"]).code, 2);
 }

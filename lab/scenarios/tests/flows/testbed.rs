@@ -70,6 +70,12 @@ pub(crate) fn flows(lab: &Lab, args: &[&str]) -> Vec<Value> {
     lines(&tartan(lab, &[&["flows", "-o", "json"], args].concat()).ok().stdout)
 }
 
+pub(crate) fn wait_until_active(lab: &Lab, node: &str) {
+    tartan_scenarios::wait_until("the flow log is active", TIMEOUT, || {
+        lab.status(node)["flow_log"]["active"] == true
+    });
+}
+
 /// Changes a field of the network's `spec`.
 pub(crate) fn set(lab: &Lab, key: &str, value: impl Into<Value>) {
     let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
@@ -130,6 +136,14 @@ impl Testbed {
             });
         }
         Testbed { lab, client, server, listener, datagrams }
+    }
+
+    /// Restarts the agent of `n1` with a socket for metrics, and returns a function that reads one.
+    pub(crate) fn serve_metrics(&self) -> impl Fn(&str) -> f64 {
+        let socket = self.lab.file("n1", "metrics.sock");
+        self.lab.configure("n1", &format!("metrics_listen = \"unix:{}\"", socket.display()));
+        wait_until_active(&self.lab, "n1");
+        move |name| tartan_scenarios::metrics::samples(&socket)[name]
     }
 
     pub(crate) fn client(&self, family: Family) -> IpAddr {

@@ -17,18 +17,27 @@ const heading = (title, isClosable) =>
     "div",
     { class: "card-head" },
     html("h2", {}, title),
-    isClosable && html("button", { type: "button", class: "link", "data-select": "", title: "Close (Esc)" }, "Close"),
+    isClosable && html("button", { type: "button", class: "link", "data-select": "", title: "Back to the denied traffic (Esc)" }, "← Back"),
   );
+
+/** @param {Edge} edge */
+const amount = (edge) => counted(edge.connections, edge.verdict === "denied" ? "attempt" : "connection");
+
+/** Sets labels and names apart, and keeps each on one line. @param {string} text */
+const withCode = (text) => text.split(/([^\s,;]+[=/][^\s,;]+)/).map((part, index) => (index % 2 ? html("code", {}, part) : part));
 
 /** @param {Edge[]} edges */
 function edgeList(edges) {
-  const sorted = edges.toSorted((one, other) => other.verdict.localeCompare(one.verdict) || one.id.localeCompare(other.id));
+  const sorted = edges.toSorted(
+    (one, other) => other.verdict.localeCompare(one.verdict) || other.connections - one.connections || one.id.localeCompare(other.id),
+  );
   const item = (/** @type {Edge} */ edge) =>
     html(
       "button",
       { type: "button", class: "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
       html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${partyName(edge.destination)}`)),
-      html("span", { class: "facts" }, verdictChip(edge.verdict), `${port(edge.port, edge.protocol)} · ${counted(edge.connections, "connection")}`),
+      html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last at ${clock(edge.last)}`),
+      html("span", { class: "facts" }, verdictChip(edge.verdict), edge.policy && `by policy ${edge.policy}`, html("span", { class: "why" }, "Why?")),
     );
   const rest = edges.length - MAX_LISTED;
   return html("div", { class: "list" }, ...sorted.slice(0, MAX_LISTED).map(item), rest > 0 && html("p", { class: "hint" }, `Use the filters to see ${rest} more.`));
@@ -40,7 +49,7 @@ export function overview(edges) {
   return [
     heading(denied.length ? `Denied traffic (${denied.length})` : "Denied traffic", false),
     denied.length ? edgeList(denied) : html("p", { class: "hint" }, "No denied connection matches the filters."),
-    html("p", { class: "hint" }, "Select an arrow or an entry to see the rule that decides. Select a box to see its traffic."),
+    html("p", { class: "hint" }, "Select an arrow to see why its traffic is allowed or denied. Select a box to list its traffic."),
   ];
 }
 
@@ -55,6 +64,8 @@ export function explanation(edge, answer) {
     html("span", { class: "muted labels" }, party.kind === "pod" ? Object.entries(party.labels).map((pair) => pair.join("=")).join(", ") : edge.addresses.join(", ")),
   ];
   const isDenied = edge.verdict === "denied";
+  const rule = answer instanceof Error ? undefined : answer?.explanation.rule;
+  const isCurrent = answer === null || (rule !== undefined && (rule && policyName(rule)) === edge.policy);
   const traffic = isDenied ? "" : `, ${bytes(edge.bytes_sent)} sent, ${bytes(edge.bytes_received)} received`;
   return [
     heading(isDenied ? "Why is this denied?" : "Why is this allowed?", true),
@@ -64,8 +75,9 @@ export function explanation(edge, answer) {
       ...fact("From", ...end(edge.source)),
       ...fact("To", ...end(edge.destination)),
       ...fact("Port", port(edge.port, edge.protocol)),
-      ...fact("Seen", `${counted(edge.connections, "connection")}${traffic}, from ${clock(edge.first)} to ${clock(edge.last)}`),
-      ...fact("Policy", verdictChip(edge.verdict), edge.policy === null ? " without a recorded policy" : ` by ${edge.policy_kind} ${edge.policy}: ${ruleName(edge)}`),
+      ...fact("Seen", `${amount(edge)}${traffic}, from ${clock(edge.first)} to ${clock(edge.last)}`),
+      // The explanation names today's rule. The recorded one matters if that is missing or differs.
+      ...(isCurrent ? [] : fact("Policy", edge.policy === null ? "none recorded" : `${edge.policy_kind} ${edge.policy}: ${ruleName(edge)}`)),
     ),
     answer === null && placeholder("Evaluating the policies…"),
     answer instanceof Error && placeholder("No explanation", answer.message),
@@ -81,13 +93,15 @@ function evaluation(edge, { explanation: { verdict, reason, steps, problem }, po
   const hasChanged = (verdict === "deny") !== (edge.verdict === "denied");
   /** @type {Record<string, string>} */
   const outcomes = { allow: "allows it", deny: "denies it", pass: "passes it to the next tier", log: "logs it", none: "does not match" };
+  const hasMismatch = steps.some((step) => step.mismatch?.includes("="));
+  const isOnePolicy = new Set(steps.map((step) => policyName(step.rule))).size === 1;
   const rules = steps.filter((step) => step.rule.index !== null).map(({ direction, verdict, rule, mismatch }) =>
     html(
       "li",
       {},
-      html("strong", {}, policyName(rule)),
-      `, ${direction} rule ${rule.index}, ${outcomes[verdict] ?? verdict}`,
-      mismatch && html("span", { class: "mismatch" }, mismatch),
+      mismatch
+        ? html("span", { class: "mismatch" }, `${isOnePolicy ? "Its" : `In ${policyName(rule)},`} ${direction} rule ${rule.index} `, ...withCode(mismatch), ".")
+        : `${rule.kind} ${policyName(rule)}, ${direction} rule ${rule.index}, ${outcomes[verdict] ?? verdict}.`,
     ),
   );
   return [
@@ -96,7 +110,8 @@ function evaluation(edge, { explanation: { verdict, reason, steps, problem }, po
     html("p", { class: "reason" }, `${reason}.`),
     rules.length > 0 && html("ul", {}, ...rules),
     problem && html("p", { class: "notice" }, problem),
-    policy !== null && html("h3", {}, "Smallest policy that allows it", html("button", { type: "button", class: "link", "data-copy": policy }, "Copy")),
+    policy !== null && html("h3", {}, "To allow it", html("button", { type: "button", class: "link", "data-copy": policy }, "Copy policy")),
+    policy !== null && html("p", {}, `The denial may be intended. If it is not, ${hasMismatch ? "correct the label or the rule above, or " : ""}apply this smallest policy that allows it:`),
     policy !== null && html("pre", { tabindex: 0 }, policy),
     verdict === "deny" && policy === null && html("p", { class: "hint" }, "No additional NetworkPolicy can allow exactly this connection. Change the deciding policy instead."),
     ...warnings.map((warning) => html("p", { class: "notice" }, warning)),

@@ -11,6 +11,9 @@ const COLUMNS = ["Started", "Source", "Destination", "Port", "Verdict", "Policy"
 /** @param {Edge | Flow} traffic @param {number | null} port */
 const keyOf = ({ source, destination, protocol, verdict }, port) => [partyName(source), partyName(destination), protocol, port, verdict].join(" ");
 
+/** @param {Flow} flow @param {Edge} edge */
+export const belongsTo = (flow, edge) => keyOf(flow, flow.destination.port) === keyOf(edge, edge.port);
+
 /** @param {string} main @param {string} detail */
 const twoLines = (main, detail) =>
   html("td", { title: `${main}\n${detail}` }, html("span", { class: "main" }, main), html("span", { class: "detail" }, detail));
@@ -43,7 +46,7 @@ export function flowTable(flows, edges) {
       endCell(flow.destination),
       html("td", {}, port(flow.destination.port, flow.protocol)),
       html("td", {}, id === undefined ? verdict : html("button", { type: "button", class: "plain", title: "Explain", "data-select": `edge:${id}` }, verdict)),
-      flow.policy === null ? html("td", { class: "muted" }, isDenied ? "unknown" : "–") : twoLines(flow.policy, ruleName(flow)),
+      flow.policy === null ? html("td", { class: "muted" }, isDenied ? "unknown" : "none recorded") : twoLines(flow.policy, ruleName(flow)),
       html("td", { class: "number" }, bytes(flow.bytes_sent)),
       html("td", { class: "number" }, bytes(flow.bytes_received)),
       html("td", {}, flow.end === null ? "open" : isDenied ? "dropped" : "closed"),

@@ -79,13 +79,16 @@ export function buildGraph(edges, isExpanded) {
   return { boxes, links: [...links.values()] };
 }
 
-/** Returns the second line of a box: its size, or the ports that it serves. @param {Box} box */
+/** Returns the second line of a box: its denials, its size, or the ports that it serves. @param {Box} box */
 export function subtitle(box) {
+  const denied = box.isCollapsed ? box.edges.filter((edge) => edge.verdict === "denied") : [];
+  const sent = denied.filter((edge) => identify(edge.source, true).group === box.group).length;
+  if (denied.length > 0) return `${denied.length} denied${sent === denied.length ? " out" : sent === 0 ? " in" : ""}`;
   if (box.isCollapsed) return box.namespace === null ? [...box.members].join(", ") : counted(box.members.size, "workload");
   const served = box.edges.filter((edge) => {
     const { group, name } = identify(edge.destination, false);
     return `${group}/${name}` === box.id;
   });
   const ports = [...new Set(served.map((edge) => port(edge.port, edge.protocol)))];
-  return ports.length > 2 ? counted(ports.length, "port") : ports.join(", ") || "client only";
+  return ports.length > 2 ? counted(ports.length, "port") : ports.join(", ");
 }

@@ -4,8 +4,8 @@ import { fetchExplanation, fetchNodes, fetchTraffic } from "./api.js";
 import { explanation, overview, selection } from "./details.js";
 import { byId, html, placeholder, update } from "./dom.js";
 import { NO_FILTERS, hasFilters, periodOf, queryOf, readFilters, selectEdges, writeFilters } from "./filters.js";
-import { flowTable } from "./flows.js";
-import { clock, counted } from "./format.js";
+import { belongsTo, flowTable } from "./flows.js";
+import { clock, counted, partyName } from "./format.js";
 import { TrafficMap } from "./map.js";
 import { nodeCards } from "./nodes.js";
 import { Poller } from "./poller.js";
@@ -20,11 +20,23 @@ let isPaused = false;
 let typingTimer = 0;
 const form = /** @type {HTMLFormElement} */ (byId("filters"));
 const map = new TrafficMap(byId("map"));
-const traffic = new Poller(() => fetchTraffic(queryOf(filters)), 2000, render);
+/** @type {Poller<Traffic>} */
+const traffic = new Poller(() => fetchTraffic(trafficQuery()), 2000, render);
 const nodes = new Poller(fetchNodes, 3000, render);
 const explained = new Poller(() => fetchExplanation(filters.selected.slice("edge:".length), periodOf(filters)), 10000, render);
 
 const showsNodes = () => filters.view === "nodes";
+
+/** @returns {Edge | undefined} */
+const selectedEdge = () => traffic.data?.edges.find((edge) => `edge:${edge.id}` === filters.selected);
+
+/** While an edge is selected, the table shows its connections. */
+function trafficQuery() {
+  const [query, edge] = [queryOf(filters), selectedEdge()];
+  if (!edge) return query;
+  const pod = [edge.source, edge.destination].find((end) => end.kind === "pod");
+  return { ...query, denied: edge.verdict === "denied", port: edge.port, text: query.text ?? (pod ? partyName(pod) : null) };
+}
 
 function poll() {
   const [shown, other] = showsNodes() ? [nodes, traffic] : [traffic, nodes];
@@ -55,6 +67,8 @@ function follow() {
     traffic.stop();
     clearTimeout(typingTimer);
     typingTimer = setTimeout(poll, filters.search === previous.search && filters.port === previous.port ? 0 : TYPING_PAUSE_MS);
+  } else if (filters.selected !== previous.selected && !isPaused) {
+    poll();
   }
   render();
 }
@@ -117,21 +131,24 @@ function renderTraffic(data) {
   if (edges.length > 0) map.show(edges, filters.namespace, filters.selected);
   else map.showMessage(empty());
   const notes = [
-    edges.length > 0 && map.isCollapsed && !filters.namespace && "Each box is a namespace: select one to see its workloads.",
-    folded > 0 && `${counted(folded, "DNS lookup")} hidden.`,
+    edges.length > 0 && map.isCollapsed && !filters.namespace && "Each box is a namespace. Point at one to trace its traffic, or select it.",
+    folded > 0 && `${counted(folded, "allowed DNS lookup")} hidden.`,
   ];
   update(byId("map-note"), notes.filter(Boolean).join(" "));
-  const { since, nodes, lost_events: lost } = data.reach;
-  update(byId("reach"), `Since ${clock(since)} · ${counted(nodes.length, "node")} · ${lost ? counted(lost, "event") : "no events"} lost`);
-  update(byId("details"), ...details(data.edges, edges));
-  update(byId("flows-note"), data.has_more_flows ? `The newest ${data.flows.length} that match the filters` : "");
-  update(byId("flows"), data.flows.length > 0 ? flowTable(data.flows, data.edges) : empty());
+  const { since, nodes, missing, lost_events: lost } = data.reach;
+  const reporting = `${nodes.length} of ${counted(nodes.length + Object.keys(missing).length, "node")} reporting`;
+  update(byId("reach"), `Since ${clock(since)} · ${reporting} · ${lost ? counted(lost, "event") : "no events"} lost`);
+  const edge = selectedEdge();
+  update(byId("details"), ...(edge ? explanation(edge, explained.error ?? explained.data) : edgeLists(edges)));
+  const flows = data.flows.filter((flow) => !edge || belongsTo(flow, edge));
+  const newest = data.has_more_flows ? `The newest ${flows.length} that match the filters` : "";
+  update(byId("flows-note"), edge ? `Only ${partyName(edge.source)} → ${partyName(edge.destination)}` : newest);
+  const none = () => (edge ? placeholder("No single connections to show", "Older connections are kept only as sums.") : empty());
+  update(byId("flows"), flows.length > 0 ? flowTable(flows, data.edges) : none());
 }
 
-/** @param {Edge[]} all @param {Edge[]} visible */
-function details(all, visible) {
-  const edge = all.find((edge) => `edge:${edge.id}` === filters.selected);
-  if (edge) return explanation(edge, explained.error ?? explained.data);
+/** @param {Edge[]} visible */
+function edgeLists(visible) {
   const link = map.graph.links.find((link) => `link:${link.id}` === filters.selected);
   if (link) return selection([link.from, link.to].map((id) => map.graph.boxes.get(id)?.name).join(" → "), link.edges);
   const box = [...map.graph.boxes.values()].find((box) => `box:${box.id}` === filters.selected);

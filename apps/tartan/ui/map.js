@@ -1,7 +1,7 @@
 // Draws the map: namespaces as frames, workloads as boxes, and their traffic as arrows.
 
 import { html, svg, update } from "./dom.js";
-import { counted, edgeName } from "./format.js";
+import { edgeName } from "./format.js";
 import { buildGraph, needsCollapsing, subtitle } from "./graph.js";
 import { Layout } from "./layout.js";
 import { cornerOf, route } from "./routes.js";
@@ -12,7 +12,7 @@ import { cornerOf, route } from "./routes.js";
 
 /** Sizes in pixels, for a map with frames and for a grid of collapsed namespaces. */
 const FRAMED = { minPitch: 160, maxPitch: 280, gap: 52, rowPitch: 84, height: 48, top: 52 };
-const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 26, rowPitch: 62, height: 40, top: 16 };
+const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 26, rowPitch: 60, height: 46, top: 8 };
 const FRAME = { padding: 14, title: 38 };
 /** With more allowed links than this, they are faint until the user points at a box. */
 const MAX_STRONG_LINKS = 60;
@@ -36,9 +36,10 @@ export class TrafficMap {
       element.addEventListener(type, ({ target }) => {
         const box = target instanceof Element && type !== "focusout" ? target.closest("[data-box]") : null;
         const hovered = box?.getAttribute("data-box") ?? "";
-        if (hovered === this.#hovered || !this.#layout) return;
+        if (hovered === this.#hovered) return;
         this.#hovered = hovered;
-        this.#draw(this.#layout);
+        // A drawing that removes the focused box causes this event, and must finish first.
+        queueMicrotask(() => this.#layout && this.#draw(this.#layout));
       });
     }
   }
@@ -125,7 +126,7 @@ const drawArrowhead = (kind) =>
   );
 
 /** @param {Route} route @param {boolean} isEmphasized */
-function drawLink({ link, path, x, y }, isEmphasized) {
+function drawLink({ link, path, stop }, isEmphasized) {
   const [first] = link.edges;
   const isSingle = first && link.edges.length === 1;
   const name = link.edges.slice(0, 5).map(edgeName).join("\n") + (link.edges.length > 5 ? "\n…" : "");
@@ -143,7 +144,7 @@ function drawLink({ link, path, x, y }, isEmphasized) {
     svg("title", {}, name),
     svg("path", { class: "target", d: path }),
     svg("path", { class: "line", d: path, "marker-end": `url(#arrow-${isEmphasized && !link.isDenied ? "emphasized" : verdict})` }),
-    link.isDenied && svg("g", { class: "stop", transform: `translate(${x},${y})` }, svg("circle", { r: 8 }), svg("path", { d: "M-3,-3 L3,3 M-3,3 L3,-3" })),
+    stop && svg("g", { class: "stop", transform: `translate(${stop.x},${stop.y})` }, svg("circle", { r: 8 }), svg("path", { d: "M-3,-3 L3,3 M-3,3 L3,-3" })),
   );
 }
 
@@ -183,6 +184,5 @@ function drawBox(box, layout, metrics, isRelated) {
     },
     html("span", { class: "name" }, box.name),
     html("span", { class: "subtitle" }, subtitle(box)),
-    box.isCollapsed && denied > 0 && html("span", { class: "badge", title: counted(denied, "denied edge") }, String(denied)),
   );
 }

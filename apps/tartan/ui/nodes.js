@@ -50,7 +50,6 @@ function nodeCard({ name, version, state, pods, conditions, peers }, isSmall) {
     { class: "card node", "data-key": name, open: isSmall || state !== "healthy" },
     summary(name, state, TONES[state] ?? "doubtful", `${counted(pods, "pod")} · ${working} of ${counted(peers.length, "path")} working · version ${version}`),
     ...conditions.map(({ code, message }) => html("p", { class: "notice" }, html("strong", {}, code), ` ${message}`)),
-    conditions.length === 0 && html("p", { class: "hint" }, "This node reports no problems."),
     peers.length > 0 && table(COLUMNS, peers.map(pathRow), ["Round trip", "Loss", "MTU"]),
   );
 }
@@ -61,5 +60,7 @@ export function nodeCards({ nodes, missing }) {
     html("details", { class: "card node", "data-key": `missing ${name}`, open: true }, summary(name, "no answer", "bad", ""), html("p", { class: "notice bad" }, reason)),
   );
   const sorted = nodes.toSorted((one, other) => Number(one.state === "healthy") - Number(other.state === "healthy"));
-  return [...silent, ...sorted.map((node) => nodeCard(node, nodes.length <= MAX_UNFOLDED))];
+  const healthy = nodes.filter((node) => node.state === "healthy").length;
+  const overview = html("h2", {}, `${healthy} of ${counted(nodes.length + silent.length, "node")} healthy`);
+  return [overview, ...silent, ...sorted.map((node) => nodeCard(node, nodes.length <= MAX_UNFOLDED))];
 }

@@ -6,13 +6,16 @@
 /**
  * The sizes of the grid, in pixels.
  * @typedef {{left: number, top: number, columnPitch: number, rowPitch: number, width: number, height: number}} Metrics
- * @typedef {{link: Link, path: string, x: number, y: number}} Route `x` and `y` are a point on the curve.
+ * @typedef {{x: number, y: number}} Point
+ * @typedef {{link: Link, path: string, stop: Point | null}} Route `stop` marks the end at which a link is denied.
  */
 
 /** The room for an arrowhead. */
 const ARROW = 7;
 /** The distance between parallel lines. */
 const TRACK = 5;
+/** The diameter of the sign on a denied link. */
+const SIGN = 17;
 
 /** @param {Cell} cell @param {Metrics} metrics */
 export const cornerOf = ({ column, row }, metrics) => ({
@@ -69,18 +72,29 @@ export function route(links, cells, titles, metrics) {
     const track = used % Math.max(1, Math.floor((rowPitch - height - 4) / TRACK));
     return metrics.top + level * rowPitch + height / 2 + Math.ceil(track / 2) * TRACK * (track % 2 ? 1 : -1);
   };
+  /** @type {Point[]} */
+  const stops = [];
+  /** Returns a place for the sign, unless another is there. @param {Link} link @param {Point} first @param {Point} [last] */
+  const stopOf = (link, first, last = first) => {
+    const stop = link.edges.every((edge) => edge.direction === "egress") ? first : last;
+    if (!link.isDenied || stops.some(({ x, y }) => Math.max(Math.abs(x - stop.x), Math.abs(y - stop.y)) < SIGN)) return null;
+    stops.push(stop);
+    return stop;
+  };
   return ways.map(({ link, direction, start, end }) => {
     const edgeOf = (/** @type {typeof start} */ { cell, side }) => cornerOf(cell, metrics).x + (side > 0 ? width : 0);
     const [x1, y1, x2, y2] = [edgeOf(start), start.y, edgeOf(end) + end.side * ARROW, end.y];
     if (direction === 0) {
       const bulge = x1 + Math.min(gap * 0.8, 24 + 5 * Math.abs(start.cell.row - end.cell.row));
-      return { link, path: `M${x1},${y1} C${bulge},${y1} ${bulge},${y2} ${x2},${y2}`, x: (x1 + x2 + 6 * bulge) / 8, y: (y1 + y2) / 2 };
+      const middle = { x: (x1 + x2 + 6 * bulge) / 8, y: (y1 + y2) / 2 };
+      return { link, path: `M${x1},${y1} C${bulge},${y1} ${bulge},${y2} ${x2},${y2}`, stop: stopOf(link, middle) };
     }
     if (Math.abs(end.cell.column - start.cell.column) === 1) {
-      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2)}`, x: (x1 + x2) / 2, y: (y1 + y2) / 2 };
+      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2)}`, stop: stopOf(link, { x: (x1 + x2) / 2, y: (y1 + y2) / 2 }) };
     }
     const y = chooseHeight(start.cell, end.cell);
     const [left, right] = [x1 + direction * gap, edgeOf(end) - direction * gap];
-    return { link, path: `M${x1},${y1} ${curve(x1, y1, left, y)} L${right},${y} ${curve(right, y, x2, y2)}`, x: (left + right) / 2, y };
+    const stop = stopOf(link, { x: (x1 + left) / 2, y: (y1 + y) / 2 }, { x: (right + x2) / 2, y: (y + y2) / 2 });
+    return { link, path: `M${x1},${y1} ${curve(x1, y1, left, y)} L${right},${y} ${curve(right, y, x2, y2)}`, stop };
   });
 }

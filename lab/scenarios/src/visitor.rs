@@ -123,6 +123,9 @@ impl<'a> Host<'a> {
                 "net/bridge",
                 "net/netfilter/nf_conntrack_tcp_be_liberal",
                 "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst",
+                "net/netfilter/nf_conntrack_acct",
+                "net/netfilter/nf_conntrack_events",
+                "net/netfilter/nf_conntrack_timestamp",
             ]
             .iter()
             .flat_map(|place| files(&Path::new("/proc/sys").join(place)))

@@ -170,6 +170,10 @@ impl Browser {
         }
     }
 
+    pub(crate) fn move_mouse_away(&mut self) {
+        self.call("Input.dispatchMouseEvent", json!({"type": "mouseMoved", "x": 0, "y": 0}));
+    }
+
     /// Presses a key, such as `Enter`, `Tab`, `Escape` or a character.
     pub(crate) fn press(&mut self, key: &str) {
         let (code, text) = match key {

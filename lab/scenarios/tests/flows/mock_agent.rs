@@ -129,7 +129,7 @@ impl MockAgent {
 pub(crate) fn empty_report() -> FlowReport {
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();
     let rule = RuleName {
-        kind: "NetworkPolicy".into(),
+        kind: "GlobalNetworkPolicy".into(),
         api_version: None,
         namespace: None,
         name: "default-deny".parse().unwrap(),

@@ -16,11 +16,11 @@ const BOXES: &str = "texts('.box .name').sort()";
 const POSITIONS: &str =
     "Object.fromEntries(all('.box').map((box) => [box.title, [box.offsetLeft, box.offsetTop]]))";
 
-/// Asserts that no box, title, badge or sign on the map covers another label.
+/// Asserts that no name, title or sign on the map covers another label.
 #[track_caller]
 pub(crate) fn assert_no_overlap(browser: &mut Browser) {
     let overlapping = browser.eval(
-        "all('#map :is(.name, .subtitle, .title, .badge, .stop)').map((label) => [label, label.getBoundingClientRect()])
+        "all('#map :is(.name, .subtitle, .title, .stop)').map((label) => [label, label.getBoundingClientRect()])
            .flatMap(([label, a], index, labels) => labels.slice(index + 1)
              .filter(([, b]) => Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1 && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 1)
              .map(([other]) => [label.parentNode.textContent, other.parentNode.textContent]))",
@@ -49,6 +49,7 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
             && mismatch.to_string().contains("db-access=requested"),
         "{mismatch}"
     );
+    browser.wait_for("all('#flows tr.denied').length && !all('#flows tr.allowed').length");
     browser.press("Escape");
     browser.wait_for("!all('#details pre').length");
     browser.eval("all('#rearrange')[0].focus()");
@@ -88,6 +89,7 @@ fn the_demo_can_be_explored_with_mouse_and_keyboard() {
     lab.verb("n1", &["explain", "shop/recommender-1", "platform/postgres-1:5432"]).ok();
 
     browser.open(&ui.url);
+    browser.wait_for("all('.box').length");
     browser.click("[data-view=nodes]");
     browser.wait_for("texts('.node .chip').filter((text) => text === 'reachable').length === 6 && texts('.node td').includes('vxlan')");
     lab.lab(&["fault", "add", "kill", "n2"]).ok();

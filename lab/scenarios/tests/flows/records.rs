@@ -233,8 +233,8 @@ fn an_open_connection_is_listed_and_ends_when_a_policy_cuts_it() {
 
 #[test]
 fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
-    // Each node's block has room for one pod.
-    let pools = "pools=[{cidr: 10.7.0.0/28, blockSize: 30}]";
+    // Each node gets one small block.
+    let pools = "pools=[{cidr: 10.7.0.0/28, blockSize: 29}]";
     let lab = Lab::up("t-flows-reuse", &["--preset", "canal", "--nodes", "2", "--pods", "0", "--set", pools]);
     lab.lab(&["pod", "add", "server", "--node", "n2"]).ok();
     let server = SocketAddr::new(lab.addresses("default/server")[0], 80);
@@ -246,6 +246,8 @@ fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
         lab.addresses(&format!("default/{pod}"))
     };
     let address = call_as("first");
+    let is_full = |number| lab.lab(&["pod", "add", &format!("filler{number}"), "--node", "n1"]).code != 0;
+    assert!((0..8).any(is_full));
     lab.lab(&["pod", "rm", "first"]).ok();
     assert_eq!(call_as("second"), address);
     let clients =

@@ -19,6 +19,8 @@ fn the_page_responds_within_a_second() {
     let (lab, agent) = (demo(&[]), MockAgent::start(large_cluster()));
     let (small, large) = (Ui::start(&["--lab", lab.name()]), Ui::start(&["--socket", &agent.socket()]));
     let mut browser = Browser::start();
+    // The demo's traffic fills the table.
+    std::thread::sleep(Duration::from_secs(20));
     // The browser's own start is not measured.
     browser.open(&small.url);
     browser.wait_for("all('.box').length");
@@ -49,6 +51,7 @@ fn the_page_responds_within_a_second() {
             browser.eval("new Promise((resolve) => requestAnimationFrame(() => setTimeout(resolve)))");
             let elapsed = start.elapsed();
             println!("{name}, {theme}, {width} pixels: {} ms", elapsed.as_millis());
+            browser.move_mouse_away();
             browser.screenshot(&directory.join(format!("{name}-{theme}-{width}.png")));
             assert_no_overlap(&mut browser);
             assert!(elapsed < MAX_RESPONSE);

@@ -16,7 +16,11 @@ const EDGES: usize = 19;
 /// Brings up the demo, and waits until all its connections have occurred.
 pub(crate) fn demo(options: &[&str]) -> Lab {
     let lab = Lab::up("t-demo", &[&["--demo"], options].concat());
-    wait_until("all connections have occurred", TIMEOUT, || flows(&lab, &["--summary"]).len() == EDGES);
+    // A client may start before its server listens.
+    let has_occurred = |sum: &&Value| sum["verdict"] == "denied" || sum["bytes_received"].as_u64() > Some(60);
+    wait_until("all connections have occurred", TIMEOUT, || {
+        flows(&lab, &["--summary"]).iter().filter(has_occurred).count() == EDGES
+    });
     lab
 }
 
@@ -47,7 +51,8 @@ fn suggested_policies_keep_observed_connections_and_deny_others() {
     );
     assert!(
         suggestion.stderr.contains("the 11 policies allow 18 of 18") && suggestion.stderr.contains("plan: "),
-        "{suggestion:?}"
+        "{}",
+        suggestion.stderr
     );
     assert!(
         !suggestion.stdout.contains("ipBlock") && !suggestion.stderr.contains("warning"),

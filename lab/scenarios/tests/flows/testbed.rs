@@ -118,10 +118,12 @@ impl Testbed {
         apply(&lab, OBJECTS);
         let [client, server] = ["default/client", "default/server"].map(|pod| lab.addresses(pod));
         let [ipv4, ipv6] = Family::ALL.map(|family| SocketAddr::new(of_family(&server, family), PORT));
+        // With br_netfilter, the kernel answers IPv6 to a Service with redirects, which the client's interface would count.
         let rules = format!(
             "table inet proxy {{ chain services {{ type nat hook prerouting priority dstnat; \
              ip daddr 10.96.0.1 meta l4proto {{ tcp, udp }} dnat ip to {ipv4}; \
-             ip6 daddr fd00:10:96::1 meta l4proto {{ tcp, udp }} dnat ip6 to {ipv6}; }}; }}"
+             ip6 daddr fd00:10:96::1 meta l4proto {{ tcp, udp }} dnat ip6 to {ipv6}; }}; \
+             chain redirects {{ type filter hook output priority 0; icmpv6 type nd-redirect drop; }}; }}"
         );
         lab.on_node("n1", &["nft", &rules]);
         let (listener, datagrams) = inside(&lab.netns("default_server"), || {

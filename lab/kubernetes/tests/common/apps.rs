@@ -83,23 +83,16 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
 fn assert_flows_are_logged(cluster: &Shared) {
     let output = cluster.ok(&["tartan", "flows", "-n", "apps", "--port", "80", "-o", "json"]);
     let flows: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let is_through_service =
-        |flow: &&Value| flow["destination"]["service"] == "apps/web" && flow["source"]["workload"] == "web";
-    let keys: Vec<String> =
-        flows.iter().filter(is_through_service).map(|flow| flow["source"].to_string()).collect();
-    assert!(keys.len() >= 2, "{output}");
-    for key in keys {
-        let same: Vec<&Value> = flows
-            .iter()
-            .filter(|flow| flow["source"].to_string() == key && flow["protocol"] == "tcp")
-            .collect();
-        assert!(same.iter().all(|flow| flow["destination"]["workload"] == "web"), "{same:?}");
+    let through_service: Vec<&Value> =
+        flows.iter().filter(|flow| flow["destination"]["service"] == "apps/web").collect();
+    assert!(through_service.len() >= 2, "{output}");
+    for flow in through_service {
+        let (source, destination) = (&flow["source"], &flow["destination"]);
+        let is_same =
+            |other: &&Value| other["source"] == *source && other["destination"]["pod"] == destination["pod"];
         assert!(
-            same.iter().all(|flow| same
-                .iter()
-                .filter(|other| other["destination"] == flow["destination"])
-                .count()
-                == 1)
+            destination["workload"] == "web" && flows.iter().filter(is_same).count() == 1,
+            "{flow} in {output}"
         );
     }
 }

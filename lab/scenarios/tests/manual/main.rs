@@ -33,6 +33,7 @@ pages! {
     docker: "docs/guides/docker.md" => with_docker,
     egress: "docs/guides/egress.md" => in_lab,
     fast_path: "docs/guides/fast-path.md" => in_lab,
+    flow_log: "docs/guides/flow-log.md" => in_lab,
     encryption: "docs/guides/encryption.md" => in_lab,
     host_firewall: "docs/guides/host-firewall.md" => in_lab,
     lab: "docs/guides/lab.md" => in_lab,

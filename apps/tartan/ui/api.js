@@ -28,7 +28,7 @@
  * One connection.
  * @typedef {Decision & {
  *   start: string | null, end: string | null, protocol: string, source: End, destination: End,
- *   bytes_sent: number | null, bytes_received: number | null, path: string | null,
+ *   policy_known: boolean, bytes_sent: number | null, bytes_received: number | null, path: string | null,
  * }} Flow
  */
 

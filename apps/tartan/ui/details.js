@@ -23,6 +23,12 @@ const heading = (title, isClosable) =>
 /** @param {Edge} edge */
 const amount = (edge) => counted(edge.connections, edge.verdict === "denied" ? "attempt" : "connection");
 
+/** @param {Edge} edge */
+function cause({ verdict, direction, policy, policy_kind: kind }) {
+  const side = direction === "egress" ? "Egress" : "Ingress";
+  return verdict === "denied" && policy ? [html("span", {}, `${side} denied by ${kind} ${policy}`)] : [verdictChip(verdict), policy && `by ${kind} ${policy}`];
+}
+
 /** Sets labels and names apart, and keeps each on one line. @param {string} text */
 const withCode = (text) => text.split(/([^\s,;]+[=/][^\s,;]+)/).map((part, index) => (index % 2 ? html("code", {}, part) : part));
 
@@ -37,7 +43,7 @@ function edgeList(edges) {
       { type: "button", class: "item", "data-key": edge.id, "data-select": `edge:${edge.id}` },
       html("span", { class: "ends" }, html("span", {}, partyName(edge.source)), html("span", {}, `→ ${partyName(edge.destination)}`)),
       html("span", { class: "facts" }, `${port(edge.port, edge.protocol)} · ${amount(edge)} · last at ${clock(edge.last)}`),
-      html("span", { class: "facts" }, verdictChip(edge.verdict), edge.policy && `by policy ${edge.policy}`, html("span", { class: "why" }, "Why?")),
+      html("span", { class: "facts" }, ...cause(edge), html("span", { class: "why" }, "Why?")),
     );
   const rest = edges.length - MAX_LISTED;
   return html("div", { class: "list" }, ...sorted.slice(0, MAX_LISTED).map(item), rest > 0 && html("p", { class: "hint" }, `Use the filters to see ${rest} more.`));
@@ -94,24 +100,24 @@ function evaluation(edge, { explanation: { verdict, reason, steps, problem }, po
   /** @type {Record<string, string>} */
   const outcomes = { allow: "allows it", deny: "denies it", pass: "passes it to the next tier", log: "logs it", none: "does not match" };
   const hasMismatch = steps.some((step) => step.mismatch?.includes("="));
-  const isOnePolicy = new Set(steps.map((step) => policyName(step.rule))).size === 1;
   const rules = steps.filter((step) => step.rule.index !== null).map(({ direction, verdict, rule, mismatch }) =>
     html(
       "li",
       {},
       mismatch
-        ? html("span", { class: "mismatch" }, `${isOnePolicy ? "Its" : `In ${policyName(rule)},`} ${direction} rule ${rule.index} `, ...withCode(mismatch), ".")
+        ? html("span", { class: "mismatch" }, ...withCode(`${rule.kind} ${policyName(rule)} (${direction}[${rule.index}]) ${mismatch.replace(/^wants/, "requires").replace("; ", ", but ")}`), ".")
         : `${rule.kind} ${policyName(rule)}, ${direction} rule ${rule.index}, ${outcomes[verdict] ?? verdict}.`,
     ),
   );
   return [
     hasChanged && html("p", { class: "notice" }, `Pods or policies have changed: this connection would now be ${verdict === "deny" ? "denied" : "allowed"}.`),
     html("h3", {}, "Explanation"),
-    html("p", { class: "reason" }, `${reason}.`),
     rules.length > 0 && html("ul", {}, ...rules),
+    html("p", { class: "reason" }, `${reason}.`),
     problem && html("p", { class: "notice" }, problem),
     policy !== null && html("h3", {}, "To allow it", html("button", { type: "button", class: "link", "data-copy": policy }, "Copy policy")),
-    policy !== null && html("p", {}, `The denial may be intended. If it is not, ${hasMismatch ? "correct the label or the rule above, or " : ""}apply this smallest policy that allows it:`),
+    policy !== null && html("p", {}, "The denial may be intended. If it is not:"),
+    policy !== null && html("ol", {}, hasMismatch && html("li", {}, "Give the pods the required label."), html("li", {}, `${hasMismatch ? "Or apply" : "Apply"} this policy, which adds one exception:`)),
     policy !== null && html("pre", { tabindex: 0 }, policy),
     verdict === "deny" && policy === null && html("p", { class: "hint" }, "No additional NetworkPolicy can allow exactly this connection. Change the deciding policy instead."),
     ...warnings.map((warning) => html("p", { class: "notice" }, warning)),

@@ -79,11 +79,19 @@ export function buildGraph(edges, isExpanded) {
   return { boxes, links: [...links.values()] };
 }
 
+/** @param {Link} link */
+export const isDeniedAtSource = (link) => link.edges.every((edge) => edge.direction === "egress");
+
+/** Returns the number of edges that a group's own policies deny. @param {Box} box */
+export function deniedBy(box) {
+  const denying = (/** @type {Edge} */ edge) => (edge.direction === "egress" ? identify(edge.source, true) : identify(edge.destination, false));
+  return box.edges.filter((edge) => edge.verdict === "denied" && denying(edge).group === box.group).length;
+}
+
 /** Returns the second line of a box: its denials, its size, or the ports that it serves. @param {Box} box */
 export function subtitle(box) {
-  const denied = box.isCollapsed ? box.edges.filter((edge) => edge.verdict === "denied") : [];
-  const sent = denied.filter((edge) => identify(edge.source, true).group === box.group).length;
-  if (denied.length > 0) return `${denied.length} denied${sent === denied.length ? " out" : sent === 0 ? " in" : ""}`;
+  const denied = box.isCollapsed ? box.edges.filter((edge) => edge.verdict === "denied").length : 0;
+  if (denied > 0) return deniedBy(box) > 0 ? `blocks ${counted(deniedBy(box), "flow")}` : `${counted(denied, "flow")} blocked`;
   if (box.isCollapsed) return box.namespace === null ? [...box.members].join(", ") : counted(box.members.size, "workload");
   const served = box.edges.filter((edge) => {
     const { group, name } = identify(edge.destination, false);

@@ -130,14 +130,16 @@ function renderTraffic(data) {
       : placeholder("No connections in this period", "Connections appear here a few seconds after a pod makes them.");
   if (edges.length > 0) map.show(edges, filters.namespace, filters.selected);
   else map.showMessage(empty());
+  const seconds = Math.round((Date.parse(data.reach.until) - Date.parse(data.reach.since)) / 1000);
   const notes = [
     edges.length > 0 && map.isCollapsed && !filters.namespace && "Each box is a namespace. Point at one to trace its traffic, or select it.",
+    seconds < 60 && filters.period !== "1m" && `Only ${seconds} s of data so far.`,
     folded > 0 && `${counted(folded, "allowed DNS lookup")} hidden.`,
   ];
   update(byId("map-note"), notes.filter(Boolean).join(" "));
   const { since, nodes, missing, lost_events: lost } = data.reach;
   const reporting = `${nodes.length} of ${counted(nodes.length + Object.keys(missing).length, "node")} reporting`;
-  update(byId("reach"), `Since ${clock(since)} · ${reporting} · ${lost ? counted(lost, "event") : "no events"} lost`);
+  update(byId("reach"), `Since ${clock(since)} local time · ${reporting} · ${lost ? counted(lost, "event") : "no events"} lost`);
   const edge = selectedEdge();
   update(byId("details"), ...(edge ? explanation(edge, explained.error ?? explained.data) : edgeLists(edges)));
   const flows = data.flows.filter((flow) => !edge || belongsTo(flow, edge));

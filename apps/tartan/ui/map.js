@@ -2,7 +2,7 @@
 
 import { html, svg, update } from "./dom.js";
 import { edgeName } from "./format.js";
-import { buildGraph, needsCollapsing, subtitle } from "./graph.js";
+import { buildGraph, deniedBy, isDeniedAtSource, needsCollapsing, subtitle } from "./graph.js";
 import { Layout } from "./layout.js";
 import { cornerOf, route } from "./routes.js";
 
@@ -12,7 +12,7 @@ import { cornerOf, route } from "./routes.js";
 
 /** Sizes in pixels, for a map with frames and for a grid of collapsed namespaces. */
 const FRAMED = { minPitch: 160, maxPitch: 280, gap: 52, rowPitch: 84, height: 48, top: 52 };
-const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 26, rowPitch: 60, height: 46, top: 8 };
+const COLLAPSED = { minPitch: 136, maxPitch: 220, gap: 25, rowPitch: 60, height: 46, top: 8 };
 const FRAME = { padding: 14, title: 38 };
 /** With more allowed links than this, they are faint until the user points at a box. */
 const MAX_STRONG_LINKS = 60;
@@ -46,7 +46,7 @@ export class TrafficMap {
 
   /** The width for the columns. Links within the last one need some room on its right. */
   get #width() {
-    return this.#element.clientWidth - 8;
+    return this.#element.clientWidth - 12;
   }
 
   /** Makes the next drawing choose new positions. */
@@ -131,6 +131,7 @@ function drawLink({ link, path, stop }, isEmphasized) {
   const isSingle = first && link.edges.length === 1;
   const name = link.edges.slice(0, 5).map(edgeName).join("\n") + (link.edges.length > 5 ? "\n…" : "");
   const verdict = link.isDenied ? "denied" : "allowed";
+  const endsInSign = stop !== null && !isDeniedAtSource(link);
   return svg(
     "g",
     {
@@ -143,7 +144,7 @@ function drawLink({ link, path, stop }, isEmphasized) {
     },
     svg("title", {}, name),
     svg("path", { class: "target", d: path }),
-    svg("path", { class: "line", d: path, "marker-end": `url(#arrow-${isEmphasized && !link.isDenied ? "emphasized" : verdict})` }),
+    svg("path", { class: "line", d: path, "marker-end": !endsInSign && `url(#arrow-${isEmphasized && !link.isDenied ? "emphasized" : verdict})` }),
     stop && svg("g", { class: "stop", transform: `translate(${stop.x},${stop.y})` }, svg("circle", { r: 8 }), svg("path", { d: "M-3,-3 L3,3 M-3,3 L3,-3" })),
   );
 }
@@ -169,7 +170,7 @@ function drawBox(box, layout, metrics, isRelated) {
   const { x, y } = cornerOf(cell, metrics);
   const denied = box.edges.filter((edge) => edge.verdict === "denied").length;
   const opens = box.isCollapsed && box.namespace !== null;
-  const classes = ["box", box.isCollapsed && "collapsed", isRelated && "related", denied > 0 && "has-denials"];
+  const classes = ["box", box.isCollapsed && "collapsed", isRelated && "related", denied > 0 && "has-denials", deniedBy(box) > 0 && "denies"];
   return html(
     "button",
     {

@@ -1,5 +1,7 @@
 // Computes the curve of each link. Curves run between the boxes, never behind one.
 
+import { isDeniedAtSource } from "./graph.js";
+
 /** @import { Link } from "./graph.js" */
 /** @import { Cell } from "./layout.js" */
 
@@ -74,9 +76,8 @@ export function route(links, cells, titles, metrics) {
   };
   /** @type {Point[]} */
   const stops = [];
-  /** Returns a place for the sign, unless another is there. @param {Link} link @param {Point} first @param {Point} [last] */
-  const stopOf = (link, first, last = first) => {
-    const stop = link.edges.every((edge) => edge.direction === "egress") ? first : last;
+  /** Returns the place for a link's sign, unless another is there. @param {Link} link @param {Point} stop */
+  const claim = (link, stop) => {
     if (!link.isDenied || stops.some(({ x, y }) => Math.max(Math.abs(x - stop.x), Math.abs(y - stop.y)) < SIGN)) return null;
     stops.push(stop);
     return stop;
@@ -84,17 +85,17 @@ export function route(links, cells, titles, metrics) {
   return ways.map(({ link, direction, start, end }) => {
     const edgeOf = (/** @type {typeof start} */ { cell, side }) => cornerOf(cell, metrics).x + (side > 0 ? width : 0);
     const [x1, y1, x2, y2] = [edgeOf(start), start.y, edgeOf(end) + end.side * ARROW, end.y];
+    const denying = isDeniedAtSource(link) ? start : end;
+    const stop = claim(link, { x: edgeOf(denying) + (denying.side * SIGN) / 2, y: denying.y });
     if (direction === 0) {
       const bulge = x1 + Math.min(gap * 0.8, 24 + 5 * Math.abs(start.cell.row - end.cell.row));
-      const middle = { x: (x1 + x2 + 6 * bulge) / 8, y: (y1 + y2) / 2 };
-      return { link, path: `M${x1},${y1} C${bulge},${y1} ${bulge},${y2} ${x2},${y2}`, stop: stopOf(link, middle) };
+      return { link, path: `M${x1},${y1} C${bulge},${y1} ${bulge},${y2} ${x2},${y2}`, stop };
     }
     if (Math.abs(end.cell.column - start.cell.column) === 1) {
-      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2)}`, stop: stopOf(link, { x: (x1 + x2) / 2, y: (y1 + y2) / 2 }) };
+      return { link, path: `M${x1},${y1} ${curve(x1, y1, x2, y2)}`, stop };
     }
     const y = chooseHeight(start.cell, end.cell);
     const [left, right] = [x1 + direction * gap, edgeOf(end) - direction * gap];
-    const stop = stopOf(link, { x: (x1 + left) / 2, y: (y1 + y) / 2 }, { x: (right + x2) / 2, y: (y + y2) / 2 });
     return { link, path: `M${x1},${y1} ${curve(x1, y1, left, y)} L${right},${y} ${curve(right, y, x2, y2)}`, stop };
   });
 }

@@ -141,6 +141,15 @@ pub struct Decision {
     pub rule: Option<DirectedRule>,
     /// All rules that matched, at both ends.
     pub matched: Vec<DirectedRule>,
+    /// False if only the kernel's verdict is known, and not what policies decided.
+    pub is_explained: bool,
+}
+
+impl Decision {
+    /// Returns a verdict whose reason is not known.
+    pub fn unexplained(verdict: Verdict) -> Decision {
+        Decision { verdict, rule: None, matched: Vec::new(), is_explained: false }
+    }
 }
 
 /// The addresses of a connection at one point of its way.

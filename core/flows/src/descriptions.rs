@@ -118,11 +118,7 @@ impl Descriptions {
         Arc::new(Described {
             ends: [self.end(client, client_since), self.end(server, server_since)],
             decision: self.decisions.intern(decision),
-            unexplained: self.decisions.intern(Decision {
-                verdict: Verdict::Allow,
-                rule: None,
-                matched: Vec::new(),
-            }),
+            unexplained: self.decisions.intern(Decision::unexplained(Verdict::Allow)),
             path,
         })
     }

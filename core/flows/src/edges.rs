@@ -61,8 +61,8 @@ type Identity<'a> = (PartyKind, Option<&'a str>, Option<&'a str>, Option<&'a str
 /// The ends, the protocol and port, and whether the connections were denied.
 type EdgeKey<'a> = (Identity<'a>, Identity<'a>, (u8, u16), bool);
 
-/// An edge, with its totals as each kind of node counted them.
-type Counted = (Edge, BTreeMap<Crossing, Totals>);
+/// An edge, its totals as each kind of node counted them, and the last and first time of the sum that gave it its rule.
+type Counted = (Edge, BTreeMap<Crossing, Totals>, (u64, u64));
 
 fn identity(party: &Party) -> Identity<'_> {
     (party.kind, party.namespace.as_deref(), party.workload.as_deref(), party.node.as_deref())
@@ -80,10 +80,17 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
         else {
             continue;
         };
-        // A new pod may connect before the server's node knows it. Its own node counts these connections under its name.
-        let is_counted_by_name = source.kind == PartyKind::UnknownPod
-            && sum.crossing == Crossing::Incoming
-            && source.node.as_ref().is_some_and(|node| nodes.contains(node));
+        // A node may not know another node's pod, if the pod is new or the agent has restarted. The pod's own node counts these
+        // connections under its name.
+        let remote = match sum.crossing {
+            Crossing::Incoming => Some(source),
+            Crossing::Outgoing => sum.is_answered.then_some(destination),
+            Crossing::Local => None,
+        };
+        let is_counted_by_name = remote.is_some_and(|party| {
+            party.kind == PartyKind::UnknownPod
+                && party.node.as_ref().is_some_and(|node| nodes.contains(node))
+        });
         if is_counted_by_name && decision.verdict == Verdict::Allow {
             continue;
         }
@@ -93,7 +100,7 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
         }
         let port = (sum.latest.protocol, sum.latest.server.port());
         let key = (identity(source), identity(destination), port, decision.verdict == Verdict::Deny);
-        let (edge, by_crossing): &mut Counted = edges.entry(key).or_insert_with(|| {
+        let (edge, by_crossing, newest): &mut Counted = edges.entry(key).or_insert_with(|| {
             let edge = Edge {
                 source: source.clone(),
                 destination: destination.clone(),
@@ -107,9 +114,15 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
                 crosses_nodes: false,
                 totals: Totals::default(),
             };
-            (edge, BTreeMap::new())
+            (edge, BTreeMap::new(), (0, 0))
         });
-        if sum.totals.last >= edge.totals.last {
+        // Open connections last until each node's own time of answer, so the later start decides between them.
+        let times = (
+            if sum.totals.last >= report.coverage.now { u64::MAX } else { sum.totals.last },
+            sum.totals.first,
+        );
+        if times >= *newest {
+            *newest = times;
             (edge.latest, edge.rule) = (sum.latest, decision.rule.clone());
         }
         edge.matched.extend(decision.matched.iter().cloned());
@@ -121,7 +134,7 @@ pub fn merge_sums<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<
         let totals = by_crossing.entry(sum.crossing).or_default();
         *totals = added(*totals, sum.totals);
     }
-    let finish = |((source, destination, ..), (mut edge, by_crossing)): (EdgeKey<'a>, Counted)| {
+    let finish = |((source, destination, ..), (mut edge, by_crossing, _)): (EdgeKey<'a>, Counted)| {
         let of = |crossing| by_crossing.get(&crossing).copied().unwrap_or_default();
         // Both nodes count a connection between them, unless one has not answered or has a shorter history.
         let (outgoing, incoming) = (of(Crossing::Outgoing), of(Crossing::Incoming));

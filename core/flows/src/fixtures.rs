@@ -42,7 +42,7 @@ pub(crate) fn description(client: &str, server: &str) -> Description {
         node: Some(node.into()),
         labels: labels(&format!("app={name}")),
     };
-    let decision = Decision { verdict: Verdict::Allow, rule: None, matched: Vec::new() };
+    let decision = Decision { verdict: Verdict::Allow, rule: None, matched: Vec::new(), is_explained: true };
     Description { parties: [pod(client, "n1"), pod(server, "n2")], since: [0; 2], decision, path: None }
 }
 

@@ -171,6 +171,13 @@ impl<'a> Seen<'a> {
                 || own.destination != flow.destination
                     && (own.decision.rule.is_some() || own.destination.party.kind == PartyKind::UnknownPod);
             flow.destination = own.destination;
+            // A node between the ends may see only one direction.
+            let first_node = flow.sightings.first().map(|first| first.node.as_str());
+            if flow.source.party.node.as_deref() != first_node
+                && !flow.sightings.iter().any(|known| known.is_denial)
+            {
+                (flow.end, flow.bytes) = (own.end, own.bytes.or(flow.bytes));
+            }
             if is_corrected && !flow.sightings.iter().any(|known| known.is_denial) {
                 flow.decision = own.decision;
             }

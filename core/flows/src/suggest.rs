@@ -109,7 +109,10 @@ impl<'a> Suggester<'a> {
     fn empty_policy(&mut self, subject: &Party, name: &str, sides: &[Side]) -> Option<Policy> {
         let (namespace, selector) = (subject.namespace.clone()?, self.selector(subject));
         if selector.is_empty() {
-            self.warnings.insert(format!("{} gets no policy, because it has no labels", full_name(subject)));
+            self.warnings.insert(format!(
+                "{} gets no policy for the time in which it had no labels",
+                full_name(subject)
+            ));
             return None;
         }
         let rules = sides.iter().map(|side| (*side, BTreeMap::new())).collect();

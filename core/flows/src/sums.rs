@@ -47,6 +47,13 @@ impl Sums {
     pub(crate) fn add(&mut self, entry: &Entry, node: &str) {
         let latest = key_of(&entry.connection);
         let parties = entry.workloads().map(Shared::clone);
+        // The server's node counts a connection from outside that this node only passes on.
+        let is_passed_on = parties[0].kind == PartyKind::Outside
+            && entry.crossing(node) == Crossing::Outgoing
+            && entry.connection.translated[0] == entry.connection.original[0];
+        if is_passed_on && !entry.is_denial {
+            return;
+        }
         let ends = parties.iter().zip([latest.client, latest.server.ip()]);
         let address =
             ends.filter(|(party, _)| party.kind != PartyKind::Pod).map(|(_, address)| address).next();

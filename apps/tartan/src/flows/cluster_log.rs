@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde::Serialize;
@@ -59,7 +59,7 @@ impl ClusterLog {
             return Err(match replies.errors.pop_first() {
                 Some((_, error)) if names == "localhost" => error,
                 Some((first, error)) if missing.len() > 1 => {
-                    error.context(format!("nodes {names} failed; {first}"))
+                    error.context(format!("cannot read the flow log of {names}; node {first}"))
                 }
                 Some((first, error)) => error.context(format!("node {first}")),
                 None => Failure { code: FailureCode::TryAgain, message: "there are no nodes".into() }.into(),
@@ -92,6 +92,27 @@ impl ClusterLog {
 
     pub(crate) fn pools(&self) -> Vec<Cidr> {
         self.reports.first().map(|report| report.pools.clone()).unwrap_or_default()
+    }
+
+    /// Returns the time of the latest answer.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.reports.iter().map(|report| report.coverage.now).max().unwrap_or_default()
+    }
+
+    /// Warns if a node's sums do not reach back as far as the user has asked.
+    pub(crate) fn warn_of_short_period(&self) {
+        let Some(FlowReport { node, coverage, .. }) =
+            self.reports.iter().max_by_key(|it| it.coverage.sums_since)
+        else {
+            return;
+        };
+        if self.query.period_ms.is_some() && coverage.sums_since > self.query.start(coverage.now) {
+            let length = Duration::from_secs(coverage.now.saturating_sub(coverage.sums_since) / 1000);
+            let length = humantime::format_duration(length);
+            say(format_args!(
+                "warning: the flow log of {node} covers only {length}, which is less than --since"
+            ));
+        }
     }
 
     /// Returns true if the answers have all connections of a pod's address.
@@ -145,8 +166,8 @@ impl ClusterLog {
             .collect();
         // A host that did not answer may have another name as a node.
         if others.len() > self.missing.keys().filter(|name| !known.contains(name)).count() {
-            let advice = "include them with --ssh, or omit --node";
-            warnings.push(format!("the cluster has other nodes ({}); {advice}", listed(others.into_iter())));
+            warnings
+                .push(format!("the cluster's other nodes ({}) were not read", listed(others.into_iter())));
         }
         let times = || all().map(|it| it.now);
         let skew = times().max().zip(times().min()).map_or(0, |(latest, earliest)| latest - earliest);
@@ -157,7 +178,7 @@ impl ClusterLog {
         }
         Reach {
             since: time(all().map(since).max().unwrap_or_default()),
-            until: time(all().map(|it| it.now).max().unwrap_or_default()),
+            until: time(self.now_ms()),
             nodes: self.reports.iter().map(|report| report.node.clone()).collect(),
             lost_events: sum(|it| it.lost_events).saturating_add(sum(|it| it.lost_denials)),
             warnings,

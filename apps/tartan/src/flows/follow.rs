@@ -20,6 +20,8 @@ const OVERLAP: Duration = Duration::from_secs(3);
 const MAX_CATCH_UP: Duration = Duration::from_secs(120);
 /// How often lost events are reported. Each loss is part of the queries of at least this time.
 const LOSS_INTERVAL: Duration = OVERLAP;
+/// A connection that ended this long ago is known to all its nodes, and the next query may no longer return it.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result<()> {
     let (mut printed, mut services) = (Printed::default(), ServiceNames::default());
@@ -38,14 +40,15 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
     if output != Output::Json && !offer_text(&table::flow_header())? {
         return Ok(());
     }
+    // Each query reaches back to the start of the last but one that all nodes answered, because a slow answer covers a later period.
+    let mut complete = [started; 2];
     // The first round repeats the period, because a connection is printed only when it is seen for the second time.
-    let (mut complete_at, mut extra) = (started, backlog.unwrap_or_default());
-    let mut previous_start = started;
+    let mut extra = backlog.unwrap_or_default();
     loop {
         sleep(INTERVAL);
         let now = Instant::now();
         query.period_ms =
-            Some(millis((now - complete_at).min(MAX_CATCH_UP).saturating_add(OVERLAP.max(extra))));
+            Some(millis((now - complete[0]).min(MAX_CATCH_UP).saturating_add(OVERLAP.max(extra))));
         let log = match ClusterLog::read(fleet, &query) {
             Ok(log) => log,
             Err(error) => {
@@ -55,7 +58,8 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
         };
         notes.update(&log);
         let flows = log.flows();
-        let due = flows.iter().filter(|flow| printed.is_due(flow, now));
+        let settled_ms = log.now_ms().saturating_sub(millis(SETTLE_TIME));
+        let due = flows.iter().filter(|flow| printed.is_due(flow, settled_ms, now));
         let rows: Vec<FlowRow> = due.map(|flow| FlowRow::new(flow, &mut services, log.agent())).collect();
         let is_read = match output {
             Output::Json => offer(&json_lines(&rows)?)?,
@@ -67,9 +71,14 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
             return Ok(());
         }
         if log.require_all().is_ok() {
-            complete_at = previous_start;
+            if now - complete[1] > MAX_CATCH_UP {
+                say(format_args!(
+                    "warning: connections that ended while a node did not answer may be missing"
+                ));
+            }
+            complete = [complete[1], now];
         }
-        (previous_start, extra) = (now, Duration::ZERO);
+        extra = Duration::ZERO;
         printed.forget_older(now);
     }
 }
@@ -87,14 +96,15 @@ enum Progress {
 struct Printed(HashMap<Sighting, (Progress, Instant)>);
 
 impl Printed {
-    /// Returns true if a connection is to be printed now.
-    fn is_due(&mut self, flow: &Flow<'_>, now: Instant) -> bool {
+    /// Returns true if a connection is to be printed now. One that ended before `settled_ms` does not wait for the next round.
+    fn is_due(&mut self, flow: &Flow<'_>, settled_ms: u64, now: Instant) -> bool {
         let before = flow
             .sightings
             .iter()
             .filter_map(|sighting| self.0.get(sighting))
             .map(|(progress, _)| *progress)
-            .max();
+            .max()
+            .or(flow.end.is_some_and(|end| end < settled_ms).then_some(Progress::Seen));
         let after = before.map_or(Progress::Seen, |before| before.max(Printed::progress_of(flow)));
         self.set(flow, after, now);
         before.is_some_and(|before| after > before)
@@ -144,6 +154,10 @@ impl Notes {
         };
         let new = lines.iter().filter(|line| !self.shown.iter().any(|shown| kind(shown) == kind(line)));
         new.for_each(|line| say(format_args!("{line}")));
+        let has_error = |lines: &[String]| lines.iter().any(|line| line.starts_with("error: "));
+        if has_error(&self.shown) && !has_error(&lines) {
+            say(format_args!("note: all nodes answer again"));
+        }
         self.shown = lines;
     }
 }

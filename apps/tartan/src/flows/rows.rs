@@ -31,6 +31,8 @@ pub(crate) struct FlowRow {
     pub(crate) destination: DestinationRow,
     #[serde(flatten)]
     pub(crate) decision: DecisionRow,
+    /// False if a policy may have decided, although `policy` is null.
+    pub(crate) policy_known: bool,
     pub(crate) bytes_sent: Option<u64>,
     pub(crate) bytes_received: Option<u64>,
     pub(crate) path: Option<Path>,
@@ -105,6 +107,7 @@ impl FlowRow {
             source: end(flow.source),
             destination: DestinationRow { end: end(flow.destination), service },
             decision: DecisionRow::new(flow.decision.verdict, flow.decision.rule.as_ref()),
+            policy_known: flow.decision.is_explained,
             bytes_sent: flow.bytes.map(|[sent, _]| sent),
             bytes_received: flow.bytes.map(|[_, received]| received),
             path: flow.path,

@@ -40,6 +40,7 @@ pub(crate) fn run(shared: &Shared, args: &SuggestArgs) -> Result<ExitCode> {
         print_text(&format!("# Suggested from {}.\n{documents}", reach.summary()))?;
     }
     reach.print();
+    log.warn_of_short_period();
     warnings.extend(suggester.warnings());
     warnings.extend(unobserved.iter().map(|name| {
         format!("{name} gets no policy, because the flow log of one of its nodes or networks was not read")
@@ -111,7 +112,7 @@ fn check(log: &ClusterLog, pods: &CurrentPods, objects: Vec<Object>, edges: &[&E
     let total = edges.iter().map(|edge| describe(edge)).collect::<BTreeSet<_>>().len();
     let rest = match total - kept - cut.len() {
         0 => String::new(),
-        unchecked => format!(" ({unchecked} not checked, because their pods are gone)"),
+        unchecked => format!(" ({unchecked} not checked, because their pods are gone or have other labels)"),
     };
     let count = objects.len();
     say(format_args!(

@@ -33,7 +33,10 @@ pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
         LintRow {
             code: "RuleUnused".into(),
             rule,
-            message: format!("no connection needed this {side} rule since {}", reach.since),
+            message: format!(
+                "since {}, no connection matched this {side} rule, or another rule matched first",
+                reach.since
+            ),
         }
     };
     // A policy without a namespace may select any pod.
@@ -45,6 +48,7 @@ pub(crate) fn run(shared: &Shared, args: &UnusedArgs) -> Result<ExitCode> {
     let rows: Vec<LintRow> = unused.into_iter().map(row).collect();
     show(shared, &rows, || table::render(&rows))?;
     reach.print();
+    log.warn_of_short_period();
     if !unknown.is_empty() {
         let message = format!(
             "{} more rules cannot be checked, because their pods may be on nodes or in networks whose flow log was not read",

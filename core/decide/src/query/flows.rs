@@ -66,7 +66,7 @@ pub fn describe_denial(world: &World, denial: &Denial) -> Option<DeniedPacket> {
         match explanation.verdict {
             Verdict::Deny => decision(world, &explanation),
             // A host endpoint has denied the packet, or the policies have changed since.
-            Verdict::Allow => Decision { verdict: Verdict::Deny, rule: None, matched: Vec::new() },
+            Verdict::Allow => Decision::unexplained(Verdict::Deny),
         }
     };
     let client_port = if denial.source_port.is_some() { seen.client_port } else { 0 };
@@ -125,6 +125,7 @@ fn decision(world: &World, explanation: &Explanation) -> Decision {
         verdict: explanation.verdict,
         rule: explanation.decisive.as_ref().map(named),
         matched: matched.map(named).collect(),
+        is_explained: true,
     }
 }
 

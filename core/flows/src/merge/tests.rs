@@ -124,3 +124,30 @@ fn a_connection_through_a_third_node_appears_once() {
     let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
     assert_eq!([flow.source.address, flow.destination.address], seen.original);
 }
+
+#[test]
+fn a_node_that_forwards_one_direction_does_not_decide_the_bytes() {
+    let whole = connection(40_000, 80, 2 * SECOND);
+    let half =
+        TrackedConnection { is_answered: false, bytes: Some([60, 0]), ..connection(40_000, 80, SECOND) };
+    let mut from_outside = description("a", "web");
+    from_outside.parties[0] = Party::default();
+    let reports =
+        [("n1", half), ("n2", whole)].map(|(node, seen)| report(node, &[(seen, from_outside.clone())]));
+    let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
+    assert_eq!((flow.bytes, flow.end), (whole.bytes, Some(3000)));
+    assert_eq!(merge_sums(&reports).iter().map(|edge| edge.totals.connections).collect::<Vec<_>>(), [1]);
+}
+
+#[test]
+fn a_pod_that_only_its_own_node_knows_has_one_edge() {
+    for (end, [own, other]) in [(0, ["n1", "n2"]), (1, ["n2", "n1"])] {
+        let (seen, mut unknown) = (connection(40_000, 80, SECOND), description("a", "web"));
+        unknown.parties[end] =
+            Party { kind: PartyKind::UnknownPod, node: Some(own.into()), ..Party::default() };
+        let reports = [report(other, &[(seen, unknown)]), report(own, &[(seen, description("a", "web"))])];
+        let [edge] = <[_; 1]>::try_from(merge_sums(&reports)).unwrap();
+        assert_eq!([edge.source.kind, edge.destination.kind], [PartyKind::Pod; 2]);
+        assert_eq!(merge_sums(&reports[..1]).len(), 1, "without its own node");
+    }
+}

@@ -4,7 +4,10 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 use socket2::Type;
 use tartan_model::Family;
@@ -105,6 +108,13 @@ fn follow_prints_new_connections_and_then_their_ends() {
     assert_eq!(next(), (10_002, true));
     bed.in_client(|| bed.exchange(Type::STREAM, 10_003, server, 1, 100));
     assert_eq!(next(), (10_003, true));
+    // A frozen agent answers late, for a later period than the one that was asked for.
+    let agents = ["n1", "n2"].map(|node| Pid::from_raw(bed.lab.agent(node)));
+    agents.iter().for_each(|agent| kill(*agent, Signal::SIGSTOP).unwrap());
+    bed.in_client(|| bed.exchange(Type::STREAM, 10_005, server, 1, 100));
+    std::thread::sleep(Duration::from_secs(9));
+    agents.iter().for_each(|agent| kill(*agent, Signal::SIGCONT).unwrap());
+    assert_eq!(next(), (10_005, true));
     // The command ends by itself once nobody reads its output.
     drop(output);
     bed.in_client(|| bed.exchange(Type::STREAM, 10_004, server, 1, 100));

@@ -140,8 +140,12 @@ pub(crate) fn empty_report() -> FlowReport {
         verdict: Verdict::Deny,
         rule: Some(DirectedRule { direction: Side::Ingress, rule }),
         matched: Vec::new(),
+        is_explained: true,
     };
-    let decisions = vec![Decision { verdict: Verdict::Allow, rule: None, matched: Vec::new() }, denied];
+    let decisions = vec![
+        Decision { verdict: Verdict::Allow, rule: None, matched: Vec::new(), is_explained: true },
+        denied,
+    ];
     FlowReport {
         node: "n1".into(),
         coverage: Coverage { now, ..Coverage::default() },

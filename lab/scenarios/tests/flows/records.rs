@@ -256,6 +256,7 @@ fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
         assert_eq!(clients(args), json!(["first", "second"]), "{args:?}");
     }
     assert_eq!(clients(&["--pod", "second"]), json!(["second"]));
+    lab.lab(&["pod", "rm", "filler0"]).ok();
     // A new agent finds both connections in conntrack, and knows only the second pod.
     let restart = |node| {
         lab.lab(&["fault", "add", "kill", node]).ok();

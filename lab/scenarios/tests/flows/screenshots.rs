@@ -19,8 +19,8 @@ fn the_page_responds_within_a_second() {
     let (lab, agent) = (demo(&[]), MockAgent::start(large_cluster()));
     let (small, large) = (Ui::start(&["--lab", lab.name()]), Ui::start(&["--socket", &agent.socket()]));
     let mut browser = Browser::start();
-    // The demo's traffic fills the table.
-    std::thread::sleep(Duration::from_secs(20));
+    // The page notes if it has less than a minute of data.
+    std::thread::sleep(Duration::from_secs(60));
     // The browser's own start is not measured.
     browser.open(&small.url);
     browser.wait_for("all('.box').length");

@@ -55,7 +55,9 @@ fn suggested_policies_keep_observed_connections_and_deny_others() {
         suggestion.stderr
     );
     assert!(
-        !suggestion.stdout.contains("ipBlock") && !suggestion.stderr.contains("warning"),
+        !suggestion.stdout.contains("ipBlock")
+            && suggestion.stderr.matches("warning").count() == 1
+            && suggestion.stderr.contains("less than --since"),
         "{suggestion:?}"
     );
     let mut before = edges(&flows(&lab, &[]));

@@ -149,7 +149,6 @@ fn cost_of_the_flow_log() {
             })
         })
     });
-    println!("BENCH-BEGIN");
     let setup = format!(
         "Preset `canal` with the fast path, two nodes. Each figure is the p50 with `flowLog: true` divided by that with `false`; the \
          settings take turns. One thread is both client and server. During ADD it opens up to {rate:.0} connections a second."

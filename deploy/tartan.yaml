@@ -583,6 +583,9 @@ spec:
                 # A bare `off` reaches the API server as the boolean.
                 x-kubernetes-preserve-unknown-fields: true
                 enum: [auto, "off", false]
+              flowLog:
+                description: Whether nodes record their pods' connections. A network without a value is not logged.
+                type: boolean
               serviceMesh:
                 description: Whether policies can match HTTP requests, which pod proxies check with the agent.
                 type: boolean

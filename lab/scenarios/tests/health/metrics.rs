@@ -28,6 +28,8 @@ spec: {selector: all(), types: [Egress]}
 ";
 /// Two pods can have one address only where a network is one segment, which `segment` tests.
 const OF_SEGMENT: &str = "tartan_address_conflicts";
+/// Events are lost only in a flood of connections, which `flows` tests.
+const OF_FLOOD: &str = "tartan_flow_log_lost_events_total";
 
 /// The metrics that a node has without BGP, the sleeve, a mesh and proxies that ask.
 fn of_every_node() -> BTreeMap<String, String> {
@@ -141,6 +143,7 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_store_revision",
         "tartan_policy_staged_denied_connections",
         "tartan_fast_path_active",
+        "tartan_flow_log_active",
         "tartan_fast_path_entries",
         "tartan_fast_path_capacity",
         "process_resident_memory_bytes",
@@ -180,6 +183,7 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_probes_lost_total",
         "tartan_policy_log_lost_total",
         OF_SEGMENT,
+        OF_FLOOD,
     ];
     let tried: BTreeSet<String> = named.into_iter().chain(rest.map(Into::into)).collect();
     assert_eq!(tried, of_every_node().into_keys().collect::<BTreeSet<_>>(), "every metric was seen to move");

@@ -233,6 +233,9 @@ fn with_half_of_it_missing() {
         "net.ipv6.conf.eth0.accept_ra=1",
         "net.netfilter.nf_conntrack_tcp_be_liberal=0",
         "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst=0",
+        "net.netfilter.nf_conntrack_acct=0",
+        "net.netfilter.nf_conntrack_timestamp=0",
+        "net.netfilter.nf_conntrack_events=2",
     ] {
         lab.on_node("outside", &["sysctl", "-qw", setting]);
     }

@@ -113,10 +113,10 @@ fn cached_bytes(bed: &Testbed) -> u64 {
 
 fn assert_accurate(options: &str, each: usize, decision: &Value) -> Testbed {
     let (bed, mut measured) = (Testbed::new(options), BTreeMap::new());
-    // With nftables guards, a new pod gets the flow cache after a delay.
-    wait_until("the pod has the flow cache", TIMEOUT, || {
-        bed.lab.ask("n1", &["explain", "client", "server:7000"])["fast_path"] == true
-            || decision[3] == "sleeve"
+    // With nftables guards, a new pod gets the flow cache after a delay, and adding it can drop a packet.
+    wait_until("both pods have the flow cache", TIMEOUT, || {
+        let is_cached = |node| bed.lab.ask(node, &["explain", "client", "server:7000"])["fast_path"] == true;
+        ["n1", "n2"].into_iter().all(is_cached) || decision[3] == "sleeve"
     });
     measure(&bed, each, &mut measured);
     let total: u64 = measured.values().flat_map(|connection| connection.bytes).sum();

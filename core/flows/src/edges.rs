@@ -40,7 +40,7 @@ impl Edge {
     pub fn by_address(&self) -> Vec<Edge> {
         let with = |address: &IpAddr| {
             let mut edge = self.clone();
-            // Of a pod's address, only the family matters.
+            // The caller replaces the pod's address by a current one, so it only needs the right family.
             if address.is_ipv4() != self.latest.client.is_ipv4() {
                 edge.latest.client = *address;
                 edge.latest.server.set_ip(*address);

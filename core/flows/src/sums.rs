@@ -9,8 +9,8 @@ use tartan_model::Family;
 use crate::entry::{Entry, key_of};
 use crate::interner::Shared;
 
-/// Maximum number of sums. When it is reached, a quarter is dropped: first those of unanswered connections, so that a port
-/// scan cannot displace real traffic, and then the oldest.
+/// Maximum number of sums. When it is reached, a quarter of the sums is dropped. Sums of unanswered connections are dropped
+/// first, so that a port scan cannot displace real traffic. The oldest sums are dropped next.
 const MAX_SUMS: usize = 8_192;
 /// A sum with this many addresses may have had more.
 pub(crate) const MAX_ADDRESSES: usize = 17;

@@ -99,7 +99,7 @@ impl ClusterLog {
         self.reports.iter().map(|report| report.coverage.now).max().unwrap_or_default()
     }
 
-    /// Warns if a node's sums do not reach back as far as the user has asked.
+    /// Warns if a node's sums cover a shorter period than `--since` requests.
     pub(crate) fn warn_of_short_period(&self) {
         let Some(FlowReport { node, coverage, .. }) =
             self.reports.iter().max_by_key(|it| it.coverage.sums_since)

@@ -18,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const OVERLAP: Duration = Duration::from_secs(3);
 /// The longest period that is read again after a node did not answer.
 const MAX_CATCH_UP: Duration = Duration::from_secs(120);
-/// How often lost events are reported. Each loss is part of the queries of at least this time.
+/// Minimum time between two warnings about lost events. Queries overlap by this time, so every loss is reported.
 const LOSS_INTERVAL: Duration = OVERLAP;
 /// A connection that ended this long ago is known to all its nodes, and the next query may no longer return it.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -40,7 +40,8 @@ pub(super) fn run(fleet: &Fleet, mut query: FlowQuery, output: Output) -> Result
     if output != Output::Json && !offer_text(&table::flow_header())? {
         return Ok(());
     }
-    // Each query reaches back to the start of the last but one that all nodes answered, because a slow answer covers a later period.
+    // The start times of the last two queries that all nodes answered. Each query reaches back to the earlier time, because a
+    // node that answers late also starts its period late.
     let mut complete = [started; 2];
     // The first round repeats the period, because a connection is printed only when it is seen for the second time.
     let mut extra = backlog.unwrap_or_default();

@@ -115,7 +115,7 @@ fn follow_prints_new_connections_and_then_their_ends() {
     std::thread::sleep(Duration::from_secs(9));
     agents.iter().for_each(|agent| kill(*agent, Signal::SIGCONT).unwrap());
     assert_eq!(next(), (10_005, true));
-    // The command ends by itself once nobody reads its output.
+    // The command exits when its standard output is closed.
     drop(output);
     bed.in_client(|| bed.exchange(Type::STREAM, 10_004, server, 1, 100));
     assert!(follower.wait().unwrap().success());

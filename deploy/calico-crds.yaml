@@ -91,7 +91,7 @@ spec:
                 items: {type: string}
                 description: Accepted for compatibility, and has no effect.
               programClusterRoutes: {x-kubernetes-preserve-unknown-fields: true, description: 'Accepted for compatibility, and has no effect.'}
-              serviceLoadBalancerAggregation: {type: string, description: Only Enabled is supported.}
+              serviceLoadBalancerAggregation: {type: string, description: 'With Disabled, nodes announce each LoadBalancer address instead of the ranges.'}
               localWorkloadPeeringIPV4: {type: string, description: 'Accepted for compatibility, and has no effect.'}
               localWorkloadPeeringIPV6: {type: string, description: 'Accepted for compatibility, and has no effect.'}
               ipv4NormalRoutePriority: {x-kubernetes-preserve-unknown-fields: true, description: 'Accepted for compatibility, and has no effect.'}
@@ -141,7 +141,7 @@ spec:
                       key: {type: string, description: The key with the password.}
                     description: A key of a Secret listed in the manifest setting `secrets`.
                 description: The password for TCP MD5.
-              ttlSecurity: {type: integer, description: 'With 1, nodes accept packets only from directly connected peers.'}
+              ttlSecurity: {type: integer, description: Nodes accept packets only from a peer that is at most this many links away.}
               maxRestartTime: {type: string, description: How long the peer keeps a node's routes while its agent restarts.}
               filters:
                 type: array
@@ -160,8 +160,8 @@ spec:
               keepaliveTime: {type: string, description: 'Accepted for compatibility, and has no effect.'}
               localASNumber: {x-kubernetes-int-or-string: true, description: Not supported. Agents do not accept an object that sets it.}
               localWorkloadSelector: {type: string, description: Not supported. Agents do not accept an object that sets it.}
-              numAllowedLocalASNumbers: {type: integer, description: Not supported. Agents do not accept an object that sets it.}
-              reachableBy: {type: string, description: Not supported. Agents do not accept an object that sets it.}
+              numAllowedLocalASNumbers: {type: integer, description: How often a route's AS path may contain the node's own AS.}
+              reachableBy: {type: string, description: The gateway through which nodes reach the peer.}
             description: The settings of the object.
           status: {type: object, x-kubernetes-preserve-unknown-fields: true, description: 'Written by other programs, and ignored.'}
 ---

@@ -15,10 +15,12 @@ use crate::prompt::Prompt;
 /// The condition that no network enforces policies.
 const UNENFORCED: &str = "PoliciesNotEnforced";
 /// Policies that are about pods alone, and so only hold in networks with `policy: true`.
-const POLICIES_OF_PODS: [ObjectKind; 3] = [
+const POLICIES_OF_PODS: [ObjectKind; 5] = [
     ObjectKind::NetworkPolicy,
     ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy),
     ObjectKind::Policy(PolicyObjectKind::ClusterNetworkPolicy),
+    ObjectKind::Policy(PolicyObjectKind::AdminNetworkPolicy),
+    ObjectKind::Policy(PolicyObjectKind::BaselineAdminNetworkPolicy),
 ];
 /// Istio's policies, which networks with `serviceMesh: true` enforce, too.
 const OF_ISTIO: ObjectKind = ObjectKind::Policy(PolicyObjectKind::AuthorizationPolicy);

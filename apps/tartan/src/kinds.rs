@@ -2,15 +2,13 @@
 
 use tartan_objects::object::ObjectKind;
 
-const USE_CLUSTER_POLICY: &str = "write it as a ClusterNetworkPolicy (policy.networking.k8s.io/v1alpha2)";
 const USE_POLICY: &str =
     "write it as a NetworkPolicy (networking.k8s.io/v1), or as a GlobalNetworkPolicy (projectcalico.org/v3)";
 const USE_AUTHORIZATION: &str =
     "this kind belongs to another product; Tartan enforces only Istio's AuthorizationPolicy";
 
 /// Kinds that restrict traffic elsewhere, by their group and the end of their name, and what to use instead.
-const RESTRICTING: [(&str, &str, &str); 8] = [
-    ("policy.networking.k8s.io", "AdminNetworkPolicy", USE_CLUSTER_POLICY),
+const RESTRICTING: [(&str, &str, &str); 7] = [
     ("", "NetworkPolicy", USE_POLICY),
     ("cilium.io", "EgressGatewayPolicy", USE_POLICY),
     ("projectcalico.org", "Policy", USE_POLICY),
@@ -109,7 +107,6 @@ mod tests {
             ("serving.knative.dev/v1", "Service"),
             ("networking.k8s.io/v1", "Ingress"),
             ("crd.antrea.io/v1beta1", "NetworkPolicy"),
-            ("policy.networking.k8s.io/v1alpha1", "AdminNetworkPolicy"),
             ("crd.projectcalico.org/v1", "IPAMBlock"),
             ("crd.projectcalico.org/v1", "ClusterInformation"),
         ] {
@@ -120,10 +117,7 @@ mod tests {
     #[test]
     fn policies_of_other_products_have_a_replacement() {
         let advice = |version: &str, kind: &str| replacement(Some(version), kind);
-        assert_eq!(
-            advice("policy.networking.k8s.io/v1alpha1", "BaselineAdminNetworkPolicy"),
-            Some(USE_CLUSTER_POLICY)
-        );
+        assert_eq!(advice("policy.networking.k8s.io/v1alpha1", "BaselineAdminNetworkPolicy"), None);
         assert_eq!(advice("cilium.io/v2", "CiliumClusterwideNetworkPolicy"), Some(USE_POLICY));
         assert_eq!(advice("extensions/v1beta1", "NetworkPolicy"), Some(USE_POLICY));
         assert_eq!(advice("networking.k8s.io/v1", "NetworkPolicy"), None);

@@ -163,6 +163,9 @@ pub(crate) fn test(
     for list in expected {
         let found = list.iter().map(|one| one.compare(|asked| judge.ask(asked)));
         let found: Vec<Option<Difference>> = found.collect::<Result<_>>()?;
+        if let Judge::Site(site) = &judge {
+            expected::warn_of_unknown_addresses(&list, site);
+        }
         if found.iter().any(Option::is_some) {
             return Ok(found.into_iter().flatten().collect());
         }

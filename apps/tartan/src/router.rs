@@ -24,6 +24,9 @@ use crate::usage::Usage;
 const MAX_PREFIXES: u32 = 10_000;
 /// Stands where the password belongs.
 const PASSWORD: &str = "PASSWORD";
+/// A comment on sessions that are not on the nodes' uplink subnet.
+const MULTIHOP: &str =
+    "These nodes are on another subnet. If they connect through a second interface, use its addresses.";
 
 /// The sessions of one router with the nodes.
 #[derive(Debug)]
@@ -52,7 +55,10 @@ struct Terms {
     /// The number of the nodes' autonomous system.
     node_as: u32,
     password: Option<SecretKeyRef>,
-    ttl_security: bool,
+    /// The most links that packets may cross (RFC 5082).
+    ttl_security: Option<u8>,
+    /// The router is not on the subnet of the nodes' uplink.
+    is_multihop: bool,
     bfd: bool,
     /// What the router's autonomous system is to that of the nodes, if that is known and another one.
     role: Option<BgpRole>,
@@ -189,8 +195,7 @@ impl Cluster {
         let is_spoken_with =
             |address: &IpAddr| self.nodes.iter().any(|node| self.terms(node, *address).is_some());
         if addresses.iter().any(is_spoken_with) {
-            let reason = "this router is not on the uplink subnet of any node";
-            return format!("{reason}; add the nodes to the router's configuration manually");
+            return "no node has an address of the same family as this router".into();
         }
         let is_named = |peer: &&BgpPeer| addresses.iter().any(|address| is_with(&peer.spec, *address));
         let selections = self.peers.iter().filter(is_named).filter_map(|peer| {
@@ -258,14 +263,15 @@ impl Cluster {
         let written = self.peers.iter().map(|peer| &peer.spec).filter(is_meant).min_by_key(is_about_some);
         let of_networks = self.bgp().flat_map(|bgp| &bgp.peers).find(|peer| peer.address == router);
         let (router_as, password, ttl_security) = match (written, of_networks) {
-            (Some(peer), _) => (peer.as_number?.get(), &peer.password, peer.ttl_security.is_some()),
-            (None, Some(peer)) => (peer.as_number.get(), &peer.password, peer.ttl_security),
+            (Some(peer), _) => (peer.as_number?.get(), &peer.password, peer.ttl_security),
+            (None, Some(peer)) => (peer.as_number.get(), &peer.password, peer.ttl_security.then_some(1)),
             (None, None) => return None,
         };
         let usual = || {
             let configured = self.configuration.as_number.map(AsNumber::get);
             configured.or_else(|| self.bgp().next().map(|bgp| bgp.as_number.get()))
         };
+        let is_multihop = !node.addresses.iter().any(|own| own.network().contains(router));
         let has_ipv4 = node.addresses.iter().any(|own| own.family() == Family::Ipv4);
         let node_as = self.as_numbers.get(node.name.as_str()).copied().or_else(usual)?;
         let local_role = of_networks.and_then(|peer| peer.local_role).filter(|_| node_as != router_as);
@@ -275,8 +281,9 @@ impl Cluster {
             node_as,
             password: password.as_ref().map(|source| source.secret_key_ref.clone()),
             ttl_security,
+            is_multihop,
             // BGPPeers have no keys for these.
-            bfd: of_networks.is_some_and(|peer| peer.bfd),
+            bfd: of_networks.is_some_and(|peer| peer.bfd) && !is_multihop,
             role: local_role.map(BgpRole::counterpart),
             ipv4_by_ipv6: !has_ipv4,
         })
@@ -306,9 +313,10 @@ fn several_ases(groups: &[Group]) -> String {
     )
 }
 
-/// The address that a node connects from; None if the router is on no network of its uplink.
+/// The address that a node connects from; None if it has none of the router's family.
 fn address_towards(node: &NodeRow, router: IpAddr) -> Option<IpAddr> {
     let own = node.addresses.iter().find(|own| own.network().contains(router));
+    let own = own.or_else(|| node.addresses.iter().find(|own| own.address().is_ipv4() == router.is_ipv4()));
     own.map(InterfaceAddress::address)
 }
 

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_saphyr::Error;
 use tartan_model::Name;
-use tartan_objects::core_v1::{Container, CoreVersion, InitContainer, Pod, PodKind, PodSpec};
+use tartan_objects::core_v1::{Container, CoreVersion, InitContainer, Pod, PodKind, PodSpec, PodStatus};
 use tartan_objects::label::Labels;
 use tartan_objects::meta::ObjectMeta;
 use tartan_objects::object;
@@ -85,7 +85,8 @@ impl Workload {
         metadata.labels = of_pod.and_then(|of_pod| of_pod.labels).unwrap_or_default();
         let service_account_name = service_account_name.or_else(|| ACCOUNT.parse().ok());
         let spec = PodSpec { containers, init_containers, service_account_name };
-        let pod = Pod { api_version: CoreVersion::V1, kind: PodKind::Pod, metadata, spec };
+        let status = PodStatus::default();
+        let pod = Pod { api_version: CoreVersion::V1, kind: PodKind::Pod, metadata, spec, status };
         Some(pod).filter(|_| host_network != Some(true))
     }
 }

@@ -122,6 +122,8 @@ impl<K: NodeKernel> Agent<K> {
         }
         if parts.cluster.lends_addresses() {
             state.apply(Update::LendsAddresses);
+        } else {
+            state.apply(Update::StoresLoans(crate::node::random_u64()));
         }
         let pods = Pods::restore(&state, &parts.kernel)?;
         let denials = DenialLog::open(&parts.kernel, now);

@@ -24,6 +24,10 @@ pub enum Segment {
     Sequence(Vec<Asn>),
     /// Passed in any order: the routes of several paths were joined.
     Set(Vec<Asn>),
+    /// Member ASes of the local confederation, passed in this order (RFC 5065).
+    ConfedSequence(Vec<Asn>),
+    /// Member ASes of the local confederation, passed in any order.
+    ConfedSet(Vec<Asn>),
 }
 
 /// A tag of two numbers (RFC 1997).
@@ -135,15 +139,35 @@ impl fmt::Display for LargeCommunity {
 
 impl Segment {
     fn asns(&self) -> &[Asn] {
-        let (Segment::Sequence(asns) | Segment::Set(asns)) = self;
+        let (Segment::Sequence(asns)
+        | Segment::Set(asns)
+        | Segment::ConfedSequence(asns)
+        | Segment::ConfedSet(asns)) = self;
         asns
     }
 
-    /// How long the path gets by it: a set counts as one AS.
+    /// Returns the segment's type on the wire.
+    fn code(&self) -> u8 {
+        match self {
+            Segment::Set(_) => 1,
+            Segment::Sequence(_) => 2,
+            Segment::ConfedSequence(_) => 3,
+            Segment::ConfedSet(_) => 4,
+        }
+    }
+
+    /// Returns true if the segment is valid only inside a confederation.
+    pub(crate) fn is_confederation(&self) -> bool {
+        matches!(self, Segment::ConfedSequence(_) | Segment::ConfedSet(_))
+    }
+
+    /// Returns what the segment adds to the path's length. A set counts as one AS, and a confederation's members do not
+    /// count (RFC 5065, section 5.3).
     fn length(&self) -> usize {
         match self {
             Segment::Sequence(asns) => asns.len(),
             Segment::Set(_) => 1,
+            Segment::ConfedSequence(_) | Segment::ConfedSet(_) => 0,
         }
     }
 }
@@ -192,9 +216,9 @@ impl Attributes {
 
     /// The AS that announced the route to this one.
     pub fn neighbor_as(&self) -> Option<Asn> {
-        match self.as_path.first()? {
+        match self.as_path.iter().find(|segment| !segment.is_confederation())? {
             Segment::Sequence(asns) => asns.first().copied(),
-            Segment::Set(_) => None,
+            _ => None,
         }
     }
 
@@ -227,7 +251,7 @@ impl Attributes {
     /// Writes all but next hop and routes, in the order of their codes.
     pub(crate) fn write(&self, four_byte_as: bool, bytes: &mut Vec<u8>) {
         write(bytes, TRANSITIVE, code::ORIGIN, &[self.origin as u8]);
-        write(bytes, TRANSITIVE, code::AS_PATH, &encode_path(&self.as_path, four_byte_as));
+        write(bytes, TRANSITIVE, code::AS_PATH, &encode_path(self.as_path.iter(), four_byte_as));
         if let Some(med) = self.med {
             write(bytes, OPTIONAL, code::MED, &med.to_be_bytes());
         }
@@ -246,7 +270,9 @@ impl Attributes {
             write(bytes, OPTIONAL, code::CLUSTER_LIST, &clusters);
         }
         if !four_byte_as && self.asns().any(|asn| u16::try_from(asn).is_err()) {
-            write(bytes, OPTIONAL | TRANSITIVE, code::AS4_PATH, &encode_path(&self.as_path, true));
+            // AS4_PATH must not have confederation segments (RFC 6793, section 3).
+            let outside = self.as_path.iter().filter(|segment| !segment.is_confederation());
+            write(bytes, OPTIONAL | TRANSITIVE, code::AS4_PATH, &encode_path(outside, true));
         }
         let large = self.large_communities.iter().flat_map(|one| one.0).flat_map(u32::to_be_bytes);
         let large: Vec<u8> = large.collect();
@@ -273,12 +299,12 @@ pub(crate) fn write(bytes: &mut Vec<u8>, flags: u8, code: u8, value: &[u8]) {
     bytes.extend(value);
 }
 
-fn encode_path(path: &[Segment], four_bytes: bool) -> Vec<u8> {
+fn encode_path<'a>(path: impl Iterator<Item = &'a Segment>, four_bytes: bool) -> Vec<u8> {
     /// Stands for an AS number that does not fit into two bytes.
     const AS_TRANS: u16 = 23456;
     let mut bytes = Vec::new();
     for segment in path {
-        bytes.extend([if matches!(segment, Segment::Set(_)) { 1 } else { 2 }, byte(segment.asns().len())]);
+        bytes.extend([segment.code(), byte(segment.asns().len())]);
         for asn in segment.asns() {
             if four_bytes {
                 bytes.extend(asn.to_be_bytes());
@@ -306,7 +332,8 @@ pub(crate) fn read_path(mut value: Reader<'_>, four_bytes: bool) -> Option<Vec<S
         path.push(match kind {
             1 => Segment::Set(asns),
             2 => Segment::Sequence(asns),
-            // Parts of a confederation come from no peer of ours.
+            3 => Segment::ConfedSequence(asns),
+            4 => Segment::ConfedSet(asns),
             _ => return None,
         });
     }
@@ -319,16 +346,16 @@ pub(crate) fn join_paths(short: Vec<Segment>, long: Vec<Segment>) -> Vec<Segment
     let Some(mut surplus) = length(&short).checked_sub(length(&long)) else { return short };
     let mut path = Vec::new();
     for segment in short {
-        if surplus == 0 {
+        if surplus == 0 && !segment.is_confederation() {
             break;
         }
         let taken = segment.length().min(surplus);
         surplus -= taken;
         path.push(match segment {
             Segment::Sequence(asns) => Segment::Sequence(asns.into_iter().take(taken).collect()),
-            set @ Segment::Set(_) => set,
+            whole => whole,
         });
     }
-    path.extend(long);
+    path.extend(long.into_iter().filter(|segment| !segment.is_confederation()));
     path
 }

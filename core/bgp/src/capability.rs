@@ -24,8 +24,10 @@ const SENDS: u8 = 2;
 /// What a speaker can do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The families whose unicast routes it exchanges (RFC 4760). None means IPv4 without saying so.
+    /// The families whose unicast routes it exchanges (RFC 4760).
     pub families: BTreeSet<Family>,
+    /// It offers routes of other kinds, such as EVPN.
+    pub has_other_families: bool,
     /// It announces its routes again when asked (RFC 2918).
     pub route_refresh: bool,
     /// It marks where these begin and end (RFC 7313).
@@ -58,9 +60,13 @@ pub struct GracefulRestart {
 }
 
 impl Capabilities {
-    /// The families that it exchanges.
+    /// Returns the families that it exchanges. A speaker that offers none at all exchanges IPv4.
     pub fn spoken(&self) -> BTreeSet<Family> {
-        if self.families.is_empty() { BTreeSet::from([Family::Ipv4]) } else { self.families.clone() }
+        if self.families.is_empty() && !self.has_other_families {
+            BTreeSet::from([Family::Ipv4])
+        } else {
+            self.families.clone()
+        }
     }
 
     /// Reads one capability. Others than these are no error, and neither is one that comes twice.
@@ -68,7 +74,9 @@ impl Capabilities {
         match code {
             MULTIPROTOCOL => {
                 let (afi, _, safi) = (value.u16()?, value.u8()?, value.u8()?);
-                self.families.extend(unicast(afi, safi));
+                let family = unicast(afi, safi);
+                self.has_other_families |= family.is_none();
+                self.families.extend(family);
             }
             ROUTE_REFRESH => self.route_refresh = true,
             EXTENDED_NEXT_HOP => {

@@ -42,11 +42,14 @@ pub enum Rejection {
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Rejection::OwnAs(asn) => write!(f, "loop: the AS path contains this node's AS {asn}"),
+            Rejection::OwnAs(asn) => write!(
+                f,
+                "loop: the AS path contains this node's AS {asn} more often than numAllowedLocalASNumbers allows"
+            ),
             Rejection::Reflected => f.write_str("loop: the route has this node's router ID or cluster ID"),
             Rejection::OwnNextHop => f.write_str("the next hop is missing, or is this node"),
             Rejection::Malformed(code::AS_PATH) => {
-                f.write_str("malformed AS path, or one with confederation segments, which are not supported")
+                f.write_str("malformed AS path, or confederation segments from a peer in another AS")
             }
             Rejection::Malformed(code) => write!(f, "malformed or missing attribute of type {code}"),
             Rejection::Family => f.write_str("the session does not carry this address family"),

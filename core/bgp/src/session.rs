@@ -304,6 +304,7 @@ impl Session {
             router_id: config.router_id,
             capabilities: Capabilities {
                 families: config.families.clone(),
+                has_other_families: false,
                 route_refresh: true,
                 enhanced_refresh: true,
                 ipv4_by_ipv6: config.families.contains(&Family::Ipv4),

@@ -373,7 +373,7 @@ impl Speaker {
             if role.is_some_and(Role::limits_received) {
                 Arc::make_mut(&mut attributes).only_to_customer.get_or_insert(peer.config.asn);
             }
-            let unusable = self.why_unusable(&attributes);
+            let unusable = self.why_unusable(&attributes, &peer.config);
             for route in routes {
                 // Routes of a family that was not agreed on are ignored (RFC 4760, section 8).
                 match unusable.or((!families.contains(&route.prefix.family())).then_some(Rejection::Family)) {
@@ -408,10 +408,10 @@ impl Speaker {
     }
 
     /// Returns why a route cannot be used by any policy, as when it has been here before.
-    fn why_unusable(&self, attributes: &Attributes) -> Option<Rejection> {
+    fn why_unusable(&self, attributes: &Attributes, peer: &PeerConfig) -> Option<Rejection> {
         let SpeakerConfig { asn, router_id, cluster_id, addresses, .. } = &self.config;
         let next_hop = next_hop_of(attributes);
-        if attributes.asns().any(|passed| passed == *asn) {
+        if attributes.asns().filter(|passed| passed == asn).count() > peer.allowed_own_as {
             Some(Rejection::OwnAs(*asn))
         } else if attributes.originator == Some(*router_id) || attributes.clusters.contains(cluster_id) {
             Some(Rejection::Reflected)

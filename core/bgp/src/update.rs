@@ -235,7 +235,10 @@ impl Found {
                 });
             }
             code::AS_PATH => {
-                self.path = Some(read_path(value, how.four_byte_as).ok_or(Fault::Withdraw)?);
+                // Confederation segments never leave their confederation (RFC 5065, section 5).
+                let is_valid =
+                    |path: &Vec<Segment>| how.is_internal || !path.iter().any(Segment::is_confederation);
+                self.path = Some(read_path(value, how.four_byte_as).filter(is_valid).ok_or(Fault::Withdraw)?);
             }
             code::NEXT_HOP => self.next_hop = Some(number(&value)?.into()),
             code::MED => self.med = Some(number(&value)?),

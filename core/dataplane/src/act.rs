@@ -399,6 +399,7 @@ impl KernelState {
 fn overlap(one: &Element, other: &Element) -> bool {
     use crate::ElementValue::{
         CrossNetwork, EncryptedRange, ExtraSource, HostPort, Internal, Masquerade, NoMasquerade, Receiver,
+        ServiceRange,
     };
     match (&one.value, &other.value) {
         (
@@ -411,7 +412,7 @@ fn overlap(one: &Element, other: &Element) -> bool {
         (Masquerade(a, b), Masquerade(c, d))
         | (NoMasquerade(a, b), NoMasquerade(c, d))
         | (CrossNetwork(a, b), CrossNetwork(c, d)) => a.overlaps(c) && b.overlaps(d),
-        (EncryptedRange(a), EncryptedRange(b)) => a.overlaps(b),
+        (EncryptedRange(a), EncryptedRange(b)) | (ServiceRange(a), ServiceRange(b)) => a.overlaps(b),
         (Internal(a, b), Internal(c, d)) => a == c && b.overlaps(d),
         (ExtraSource(a, _, b), ExtraSource(c, _, d)) => a == c && b.overlaps(d),
         (Receiver(a, b, _), Receiver(c, d, _)) => (a, b) == (c, d),

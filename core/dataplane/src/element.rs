@@ -45,6 +45,8 @@ pub enum ElementValue {
     NoMasquerade(Cidr, Cidr),
     /// Here is one network, there another.
     CrossNetwork(Cidr, Cidr),
+    /// This node announces a range of Service addresses, and must not forward packets that are still addressed to it.
+    ServiceRange(Cidr),
     /// Connections to a port of this node lead to a port of a pod.
     HostPort {
         /// The protocol.
@@ -83,6 +85,7 @@ impl ElementValue {
             | ElementValue::Vxlan(..) => None,
             ElementValue::Masquerade(..)
             | ElementValue::NoMasquerade(..)
+            | ElementValue::ServiceRange(_)
             | ElementValue::CrossNetwork(..) => None,
             ElementValue::HostPort { .. } | ElementValue::Itself(_) | ElementValue::Internal(..) => None,
             ElementValue::EncryptedVxlan(..)
@@ -113,6 +116,7 @@ impl ElementValue {
             ElementValue::Masquerade(from, _) => by_family(from, ["masquerade_ipv4", "masquerade_ipv6"]),
             ElementValue::NoMasquerade(from, _) => by_family(from, ["kept_ipv4", "kept_ipv6"]),
             ElementValue::CrossNetwork(from, _) => by_family(from, ["across_ipv4", "across_ipv6"]),
+            ElementValue::ServiceRange(range) => by_family(range, ["services_ipv4", "services_ipv6"]),
             ElementValue::HostPort { address: Some(_), to: SocketAddr::V4(_), .. } => "host_ports_ipv4",
             ElementValue::HostPort { address: Some(_), to: SocketAddr::V6(_), .. } => "host_ports_ipv6",
             ElementValue::HostPort { address: None, to: SocketAddr::V4(_), .. } => "any_host_ports_ipv4",
@@ -136,6 +140,7 @@ impl ElementValue {
             ElementValue::Masquerade(..)
                 | ElementValue::NoMasquerade(..)
                 | ElementValue::CrossNetwork(..)
+                | ElementValue::ServiceRange(_)
                 | ElementValue::ExtraSource(..)
                 | ElementValue::Internal(..)
                 | ElementValue::HostPort { .. }
@@ -178,7 +183,9 @@ impl fmt::Display for Element {
                 write!(f, "{protocol} . {port} : {} . {}", to.ip(), to.port())
             }
             ElementValue::Itself(address) => write!(f, "{address} . {address}"),
-            ElementValue::EncryptedRange(range) => write!(f, "{range} . {range}"),
+            ElementValue::EncryptedRange(range) | ElementValue::ServiceRange(range) => {
+                write!(f, "{range} . {range}")
+            }
             ElementValue::Receiver(link, _, tag) => write!(f, "{link} : {tag}"),
         }
     }

@@ -23,7 +23,7 @@ const RAW: i32 = -300;
 const PORTS: (u16, u16) = (32768, 65535);
 
 /// Sets of pairs of ranges, source and destination, and of pods in a segment that are here.
-pub(crate) fn sets() -> [Set; 10] {
+pub(crate) fn sets() -> [Set; 12] {
     let pairs = |name, part: KeyType| Set { name, key: vec![part, part], holds: Holds::Ranges };
     let single = |name, part: KeyType| Set { name, key: vec![part], holds: Holds::Keys };
     [
@@ -35,6 +35,8 @@ pub(crate) fn sets() -> [Set; 10] {
         pairs("across_ipv6", KeyType::Ipv6),
         pairs("internal_ipv4", KeyType::Ipv4),
         pairs("internal_ipv6", KeyType::Ipv6),
+        pairs("services_ipv4", KeyType::Ipv4),
+        pairs("services_ipv6", KeyType::Ipv6),
         single("local_ipv4", KeyType::Ipv4),
         single("local_ipv6", KeyType::Ipv6),
     ]
@@ -117,7 +119,7 @@ fn between_nodes(family: &'static [u8]) -> Rule {
 }
 
 /// Nothing is forwarded from one network to another, whatever its addresses were translated to, and nothing between an internal
-/// pod and the outside.
+/// pod and the outside. Nor is anything forwarded to an unused Service address.
 pub(crate) fn apart() -> [Chain; 2] {
     let across = |set, family, pair: fn() -> Vec<Field>| {
         vec![is(Field::Nfproto, family), Statement::In(set, pair()), deny(Reason::Across)]
@@ -148,10 +150,16 @@ pub(crate) fn apart() -> [Chain; 2] {
         leaves("internal_ipv6", IPV6, Field::Ipv6Source, Field::Ipv6Destination),
         leaves("internal_ipv6", IPV6, Field::Ipv6Destination, Field::Ipv6Source),
     ];
-    [
-        chain("across", rules),
-        base(APART, BaseKind::Filter, Hook::Forward, PRIORITY, vec![vec![Statement::Jump("across")]]),
-    ]
+    // No Service has translated the destination. The next router would send the packet back, because this node announces the range.
+    let unused_service = |set, family, destination| {
+        vec![is(Field::Nfproto, family), Statement::In(set, vec![destination; 2]), Statement::Drop]
+    };
+    let forward = vec![
+        unused_service("services_ipv4", IPV4, Field::Ipv4Destination),
+        unused_service("services_ipv6", IPV6, Field::Ipv6Destination),
+        vec![Statement::Jump("across")],
+    ];
+    [chain("across", rules), base(APART, BaseKind::Filter, Hook::Forward, PRIORITY, forward)]
 }
 
 /// Nor does a pod reach an address that this node has in another network.

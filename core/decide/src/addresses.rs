@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family, InterfaceAddress, Node, NodeId, NodeName};
+use tartan_model::{Cidr, Family, Node, NodeId, NodeName};
 use tartan_objects::network::Network;
 
-use crate::World;
 use crate::policy::endpoints::EndpointId;
 use crate::policy::hosts::Host;
+use crate::{World, paths};
 
 /// Returns the network of the allocated block that contains an address.
 pub(crate) fn network_of(world: &World, address: IpAddr) -> Option<&Network> {
@@ -31,12 +31,21 @@ pub(crate) fn node_with_address(world: &World, address: IpAddr) -> Option<NodeId
     let has_it = |node: &Node| node.all_addresses().any(|other| other == address);
     let outer = world.peers.iter().find(|node| has_it(node)).map(|node| node.id);
     let own = || world.local.node().filter(has_it).map(|node| node.id);
-    let inner = || {
-        let is_own =
-            |block: &Cidr| [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].contains(&address);
-        world.ipam.blocks().find(|(_, block, _)| is_own(block)).map(|(_, _, node)| *node)
-    };
+    let inner = || node_in_block(world, address);
     outer.or_else(own).or_else(inner).or_else(|| node_with_unpublished_address(world, address))
+}
+
+/// Returns the node that has an address in one of its blocks for itself.
+fn node_in_block(world: &World, address: IpAddr) -> Option<NodeId> {
+    let (_, block, node) = world.ipam.block_containing(address)?;
+    is_of_node(world, node, block, address).then_some(*node)
+}
+
+fn is_of_node(world: &World, node: &NodeId, block: &Cidr, address: IpAddr) -> bool {
+    match tartan_ipam::is_small(block) {
+        true => world.ipam.single_addresses(node).any(|own| own == address),
+        false => [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].contains(&address),
+    }
 }
 
 /// Returns the node that has an address which is not in its published entry: on a router link or in a HostEndpoint.
@@ -87,29 +96,33 @@ pub(crate) fn pods_at(world: &World, address: IpAddr) -> Vec<EndpointId> {
 
 /// Returns true if an address is on a link of this node. Public addresses are not, because they belong to a NAT router.
 pub(crate) fn is_own_address(world: &World, address: IpAddr) -> bool {
-    let blocks = world.ipam.owned_by(&world.local.id()).iter();
+    let local = world.local.id();
+    let blocks = world.ipam.owned_by(&local).iter();
     let uplink = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
     let outer = uplink.chain(world.local.router_links().iter().flat_map(|link| &link.addresses));
-    let mut all =
-        blocks.flat_map(|(_, block)| node_addresses_in(block)).chain(outer.map(InterfaceAddress::address));
-    all.any(|own| own == address)
+    // Looking through this node's blocks first is much faster than searching those of all nodes.
+    let is_in_block =
+        { blocks }.any(|(_, block)| block.contains(address) && is_of_node(world, &local, block, address));
+    is_in_block && node_in_block(world, address) == Some(local) || { outer }
+        .any(|own| own.address() == address)
 }
 
-/// Returns the source address that a node uses to connect to a pod: the node's own address in the pod's network, on any
-/// path. Returns `None` if `pod` is in no block, or if the node has no block in that network.
+/// Returns the source address that a node uses to connect to a pod. Returns `None` if `pod` is in no block, or if the node has no
+/// address for that.
 pub(crate) fn pod_source(world: &World, node: &NodeName, pod: IpAddr) -> Option<IpAddr> {
-    let network = network_of(world, pod)?;
-    let id = world.peers.with_local(&world.local).find(|other| other.name == *node)?.id;
-    world.ipam.source_of(&id, &network.name, Family::of(pod))
+    let (name, block, owner) = world.ipam.block_containing(pod)?;
+    let (network, family) = (world.networks.get(name)?, Family::of(pod));
+    let mut nodes = world.peers.with_local(&world.local);
+    let client = nodes.find(|other| other.name == *node)?;
+    let server = world.peers.with_local(&world.local).find(|other| other.id == *owner);
+    let is_direct =
+        server.is_some_and(|server| paths::is_direct_between(world, network, (&client, &server), block));
+    let of_uplink = paths::uplink_source(network, &client, family).filter(|_| is_direct);
+    of_uplink.or_else(|| world.ipam.source_of(&client.id, name, family))
 }
 
 /// Returns the node whose pod has an address in the segment, regardless of who owns the block.
 fn node_in_segment(world: &World, address: IpAddr) -> Option<NodeId> {
     let network = world.networks.segment(&world.local)?;
     world.workloads.claims().owner_of(network, address).map(|(node, _)| node)
-}
-
-/// Returns the two addresses of a block that belong to the node: its own address and the gateway.
-pub(crate) fn node_addresses_in(block: &Cidr) -> [IpAddr; 2] {
-    [tartan_ipam::own_address(block), tartan_ipam::gateway(block)]
 }

@@ -9,6 +9,7 @@ mod pods;
 use std::collections::BTreeSet;
 
 use tartan_model::NetworkName;
+use tartan_objects::object::PolicyObjectKind;
 
 use crate::update::dirty;
 use crate::{Effects, Refused, Scope, Update, World};
@@ -53,7 +54,7 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             true => cluster::recompose_networks(world),
             false => Effects::default(),
         },
-        Update::LocalServices(addresses) => match world.local.set_local_services(addresses) {
+        Update::Services(addresses) => match world.local.set_services(addresses) {
             true => cluster::bgp_changed(world),
             false => Effects::default(),
         },
@@ -86,6 +87,8 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         }
         Update::PolicyObject(kind, name, object) => {
             match world.policy.set_object(kind, &name, object, &world.local) {
+                // It decides whether packets to unused Service addresses are dropped.
+                true if kind == PolicyObjectKind::FelixConfiguration => dirty([Scope::Node]),
                 true => policy_changed(world),
                 false => Effects::default(),
             }
@@ -145,6 +148,10 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
         Update::CooldownEnded(released) => allocations::end_cooldown(world, released),
         Update::Waiting(requests) => allocations::set_waiting(world, requests),
         Update::Reserving(reservations) => allocations::set_reserving(world, reservations),
+        Update::StoresLoans(seed) => {
+            world.ipam.loans.enable(seed);
+            dirty([Scope::Node])
+        }
         Update::LendsAddresses => all_dirty_if(world.ipam.enable_lending(), world),
         Update::Lend(loan) => allocations::lend(world, &loan),
         Update::LoanEnded(loan) => allocations::end_loan(world, &loan),

@@ -2,9 +2,10 @@
 
 pub(crate) mod filters;
 pub(crate) mod gaps;
+pub(crate) mod services;
 pub(crate) mod sessions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU8;
 use std::time::Duration;
@@ -12,15 +13,15 @@ use std::time::Duration;
 use tartan_bgp::bfd::{Timing, Watch};
 use tartan_bgp::{AnyCommunity, Asn, PeerConfig, Role, SpeakerConfig};
 use tartan_dataplane::{NextHop, NextHops, Route};
-use tartan_model::{Cidr, Encryption, Family, InterfaceAddress, Mtu, Node, NodeId, Pool};
-use tartan_objects::calico::{self, BgpConfigurationSpec, GLOBAL, OF_NODE, PeerAddress};
+use tartan_model::{Cidr, Encryption, Family, IfName, InterfaceAddress, Mtu, Node, NodeId, Path, Pool};
+use tartan_objects::calico::{self, GLOBAL, OF_NODE, PeerAddress};
 use tartan_objects::network::{BgpRole, BgpRouter};
 use tartan_objects::secret::SecretKeyRef;
 use tartan_rib::Bounds;
 
 use crate::bgp::sessions::Sessions;
 use crate::lower::learned_route;
-use crate::{Choice, PeerRoutes, Scope, World};
+use crate::{Choice, PeerRoutes, Scope, World, paths};
 
 /// The BGP hold time: a peer is considered down after this many seconds without a message.
 const HOLD_TIME: u16 = 90;
@@ -40,9 +41,6 @@ const BFD_MULTIPLIER: NonZeroU8 = NonZeroU8::new(3).unwrap();
 /// The BFD interval between nodes grows by one [`BFD_INTERVAL`] per this many nodes. This bounds a node's total BFD
 /// packet rate, whatever the cluster's size.
 const BFD_NODES_PER_STEP: usize = 100;
-
-/// The Kubernetes label that excludes a node from load balancing ("Well-Known Labels, Annotations and Taints").
-const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The configuration of one BGP peer, which is another node or an external router.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +68,7 @@ impl BgpPeer {
     /// Returns the peer for an external router that a network lists.
     fn router(router: &BgpRouter) -> BgpPeer {
         let mut peer = BgpPeer::new(router.as_number.get(), router.max_prefixes as usize);
-        peer.config.ttl_security = router.ttl_security;
+        peer.config.ttl_security = router.ttl_security.then_some(NonZeroU8::MIN);
         peer.config.role = router.local_role.map(role);
         peer.password = router.password.as_ref().map(|source| source.secret_key_ref.clone());
         peer.bfd = router.bfd.then(|| bfd_watch(BFD_INTERVAL, false));
@@ -87,6 +85,13 @@ pub struct LearnedRouteContext {
     mtus: BTreeMap<IpAddr, Mtu>,
     /// Pools with encrypted traffic, each with the shortest prefix length at which a learned route would bypass the encryption.
     encrypted: Vec<(Cidr, u8)>,
+    /// Borrowed addresses, where encryption is preferred. Like whole blocks, they have tunnel routes that take precedence.
+    borrowed: BTreeSet<Cidr>,
+    /// Pools that are reached through a tunnel wherever a router is between the nodes.
+    tunnelled: Vec<Cidr>,
+    /// Pools to which this node connects from its underlay address.
+    from_uplink: Vec<Cidr>,
+    uplink: Option<IfName>,
 }
 
 impl LearnedRouteContext {
@@ -94,11 +99,21 @@ impl LearnedRouteContext {
     /// installed.
     pub fn bypasses_encryption(&self, dst: &Cidr) -> bool {
         self.encrypted.iter().any(|(pool, shortest)| pool.covers(dst) && dst.length() >= *shortest)
+            && !self.borrowed.contains(dst)
+    }
+
+    /// Returns true if a tunnel carries packets to this prefix when its next hop is not on this node's link.
+    pub fn is_tunnelled(&self, dst: &Cidr) -> bool {
+        self.tunnelled.iter().any(|pool| pool.covers(dst))
     }
 
     /// Returns the kernel route for a learned prefix, with its source address and MTU.
     pub fn route(&self, dst: Cidr, next_hops: NextHops) -> Route {
         let source = self.sources.iter().find(|(range, _)| range.covers(&dst)).map(|(_, source)| *source);
+        // On any other link, the kernel chooses the node's address on that link.
+        let leaves_elsewhere = next_hops.iter().any(|hop| Some(&hop.link) != self.uplink.as_ref());
+        let source =
+            source.filter(|_| !(leaves_elsewhere && self.from_uplink.iter().any(|pool| pool.covers(&dst))));
         let mtu = next_hops.iter().filter_map(|hop| self.mtus.get(&hop.gateway)).min().copied();
         // IPv6 requires an MTU of at least 1280 (RFC 8200, section 5).
         let mtu = if dst.family() == Family::Ipv6 { mtu.map(|mtu| mtu.max(Mtu::IPV6_MIN)) } else { mtu };
@@ -138,11 +153,29 @@ pub(crate) fn bgp_routers(world: &World) -> impl Iterator<Item = IpAddr> {
     from_networks.chain(from_objects.filter(move |_| uses_bgp).map(|PeerAddress(address)| address))
 }
 
+/// Returns the `reachableBy` gateways of the BGPPeer objects that apply to this node, by the address of the peer.
+pub(crate) fn gateways_to_peers(world: &World) -> BTreeMap<IpAddr, IpAddr> {
+    let specs = world.objects.all::<calico::BgpPeer>().map(|peer| &peer.spec);
+    let mut specs = specs.filter(|spec| spec.reachable_by.is_some()).peekable();
+    if specs.peek().is_none() || world.networks.with_bgp(&world.local).next().is_none() {
+        return BTreeMap::new();
+    }
+    let labels = world.local.labels(&world.objects);
+    let own = specs.filter(|spec| sessions::selects(spec, world.local.name(), &labels));
+    own.filter_map(|spec| Some((spec.peer_ip?.0, spec.reachable_by?))).collect()
+}
+
+/// Returns the peers that need a host route, each with its gateway and the gateway's link.
+pub(crate) fn routes_to_peers(world: &World) -> Vec<(IpAddr, IpAddr, IfName)> {
+    let route = |(peer, gateway): (IpAddr, IpAddr)| Some((peer, gateway, world.local.link_to(gateway)?));
+    gateways_to_peers(world).into_iter().filter(|(peer, gateway)| peer != gateway).filter_map(route).collect()
+}
+
 /// Returns the routers that are not in a subnet of the uplink. The agent looks for them on the node's other interfaces.
 pub fn routers_off_uplink(world: &World) -> Vec<IpAddr> {
     let own = || world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
     let is_off = |router: &IpAddr| !own().any(|own| own.network().contains(*router));
-    bgp_routers(world).filter(is_off).collect()
+    bgp_routers(world).chain(gateways_to_peers(world).into_values()).filter(is_off).collect()
 }
 
 /// Returns the prefixes that this node announces, with their communities: its address blocks and the Service ranges.
@@ -156,7 +189,7 @@ pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
     };
     let networks = world.networks.with_bgp(&world.local);
     let blocks = networks.flat_map(|(network, _)| world.ipam.served_blocks(&network.name, &world.local.id()));
-    let prefixes = blocks.chain(announced_services(world));
+    let prefixes = blocks.chain(services::announced(world));
     prefixes.map(|prefix| (prefix, communities(&prefix))).collect()
 }
 
@@ -164,33 +197,20 @@ pub fn bgp_prefixes(world: &World) -> BTreeMap<Cidr, Vec<AnyCommunity>> {
 /// ranges.
 pub fn has_bgp_failover(world: &World) -> bool {
     let has_router = bgp_routers(world).next().is_some();
-    has_router && world.peers.iter().next().is_some() && announced_services(world).next().is_some()
-}
-
-/// Returns the Service prefixes to announce: the configured ranges, and a host route for each Service address in them
-/// that has `externalTrafficPolicy: Local` and an endpoint on this node. Returns nothing if this node is excluded from
-/// load balancing.
-fn announced_services(world: &World) -> impl Iterator<Item = Cidr> {
-    let is_excluded = |own: &Node| {
-        world.objects.node_labels(own).get(EXCLUDE_FROM_LOAD_BALANCERS).is_some_and(|it| it == "true")
-    };
-    let own = world.local.node().filter(|own| !is_excluded(own));
-    let configuration = own.and_then(|_| world.objects.bgp_configuration(GLOBAL));
-    let ranges = move || configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges);
-    let is_announced = move |address: &&IpAddr| ranges().any(|range| range.contains(**address));
-    let local = world.local.local_services().iter().filter(is_announced).map(|address| Cidr::host(*address));
-    configuration.into_iter().flat_map(BgpConfigurationSpec::service_ranges).chain(local)
+    has_router && world.peers.iter().next().is_some() && !services::announced(world).is_empty()
 }
 
 /// Returns the blocks of another node whose routes are learned over BGP instead of being installed from the store's
-/// data. Each comes with the next hop that the store's data implies.
-pub fn bgp_blocks_of(world: &World, node: &NodeId) -> Vec<(Cidr, NextHop)> {
+/// data. Each comes with the next hop that the store's data implies, unless a router is between the nodes.
+pub fn bgp_blocks_of(world: &World, node: &NodeId) -> Vec<(Cidr, Option<NextHop>)> {
     if world.networks.with_bgp(&world.local).next().is_none() {
         return Vec::new();
     }
     let Some(Choice::Peer(choice)) = world.decide(&Scope::Peer(*node)).choice else { return Vec::new() };
     let learned = choice.routes.iter().filter(|routes| routes.is_learned(&routes.selected));
-    let next_hop = |routes: &PeerRoutes| NextHop::new(routes.selected.underlay.remote, routes.uplink.clone());
+    let next_hop = |routes: &PeerRoutes| {
+        routes.is_on_link.then(|| NextHop::new(routes.selected.underlay.remote, routes.uplink.clone()))
+    };
     learned
         .flat_map(|routes| routes.blocks.iter().map(move |(block, _)| (*block, next_hop(routes))))
         .collect()
@@ -198,11 +218,20 @@ pub fn bgp_blocks_of(world: &World, node: &NodeId) -> Vec<(Cidr, NextHop)> {
 
 /// Collects the information needed to turn learned prefixes into kernel routes.
 pub fn learned_route_context(world: &World) -> LearnedRouteContext {
-    let mut sources = Vec::new();
+    let (mut sources, mut from_uplink, mut tunnelled) = (Vec::new(), Vec::new(), Vec::new());
+    let node = world.local.node();
     for (network, _) in world.networks.with_bgp(&world.local) {
-        let source = |pool: &Pool| Some((pool.cidr(), world.ipam.source(&network.name, pool.family())?));
-        sources.extend(network.pools.iter().filter_map(source));
+        for pool in network.pools.iter().map(Pool::cidr) {
+            let of_uplink = node.as_ref().and_then(|own| paths::uplink_source(network, own, pool.family()));
+            let source = of_uplink.or_else(|| world.ipam.source(&network.name, pool.family()));
+            sources.extend(source.map(|source| (pool, source)));
+            from_uplink.extend(of_uplink.map(|_| pool));
+            tunnelled.extend((network.paths_to(&pool) != [Path::Direct]).then_some(pool));
+        }
     }
+    let is_preferred = world.networks.encryption() == Encryption::Preferred;
+    let borrowed =
+        is_preferred.then(|| world.ipam.taken()).into_iter().flatten().filter(|block| block.size() == 1);
     let own = world.local.uplink().map_or(Mtu::ETHERNET, |uplink| uplink.mtu);
     let smaller = world.peers.iter().filter(|peer| !sources.is_empty() && peer.mtu < own);
     let mtus =
@@ -214,7 +243,15 @@ pub fn learned_route_context(world: &World) -> LearnedRouteContext {
         Encryption::Preferred => Some((pool.cidr(), pool.block_size().saturating_add(1))),
         Encryption::Required => Some((pool.cidr(), 0)),
     });
-    LearnedRouteContext { mtus: mtus.collect(), sources, encrypted: encrypted.collect() }
+    LearnedRouteContext {
+        mtus: mtus.collect(),
+        sources,
+        encrypted: encrypted.collect(),
+        borrowed: borrowed.copied().collect(),
+        tunnelled,
+        from_uplink,
+        uplink: world.local.uplink().map(|uplink| uplink.name.clone()),
+    }
 }
 
 /// Converts a network's BGP role (RFC 9234) to the speaker's type.
@@ -272,7 +309,7 @@ mod tests {
         let facts = LearnedRouteContext {
             sources: vec![("10.244.0.0/16".parse().unwrap(), address("10.244.0.0"))],
             mtus: BTreeMap::from([(address("192.0.2.2"), small)]),
-            encrypted: Vec::new(),
+            ..LearnedRouteContext::default()
         };
         let route = |to: &str, via: &str| {
             let hop = NextHop::new(address(via), "eth0".parse().unwrap());
@@ -297,6 +334,7 @@ mod tests {
             unreachable: None,
             knows: 0,
             health: None,
+            loans: None,
         }
     }
 

@@ -82,6 +82,8 @@ pub struct NodeChoice {
     pub has_host_ports: bool,
     /// True if this node exchanges routes through BGP.
     pub speaks_bgp: bool,
+    /// BGP peers that get a host route, each with its gateway and the gateway's link.
+    pub routes_to_peers: Vec<(IpAddr, IpAddr, IfName)>,
     /// The addresses on which the DNS server for containers listens.
     pub name_servers: Vec<IpAddr>,
     /// Addresses of the DNS server, each with the resolver that gets its queries while the agent is down.
@@ -106,6 +108,8 @@ pub struct NetworkChoice {
     pub underlay_addresses: Vec<IpAddr>,
     /// This node's blocks in the network.
     pub blocks: Vec<Cidr>,
+    /// The addresses that this node has taken for itself from small blocks.
+    pub single_addresses: Vec<IpAddr>,
     /// The network's bridge. It exists if pods attach to it, or if no other link can hold the node's own addresses.
     pub bridge: Option<Bridge>,
     /// The link that holds the node's own address in each block: the VXLAN device, else the bridge, else the loopback
@@ -178,6 +182,10 @@ pub struct PeerRoutes {
     pub rejected: Vec<RejectedPath>,
     /// True if the routes of the path `direct` are exchanged through BGP.
     pub uses_bgp: bool,
+    /// True if the peer is on this node's link. Otherwise the path `direct` leads through routers.
+    pub is_on_link: bool,
+    /// The source addresses that replace those of `blocks` on the path `direct`.
+    pub direct_sources: Vec<IpAddr>,
     /// The MAC and IP addresses behind the peer, if the network is one Ethernet segment across all nodes.
     pub stations: Option<PeerStations>,
 }

@@ -149,6 +149,9 @@ pub enum Condition {
         /// The number of affected rules.
         rules: usize,
     },
+    /// A stored object is in force although `apply` would reject it now.
+    #[error("{object} is in force, but is not valid: {reason}")]
+    Hazard { object: String, reason: String },
     /// A host endpoint of this node refers to a profile that does not exist.
     #[error(
         "HostEndpoint {endpoint}: there is no Profile {profile}, so traffic is denied unless a policy allows it; \
@@ -180,6 +183,9 @@ pub enum Condition {
     /// Calico objects that apply only to BGP networks exist, but no network uses BGP.
     #[error("{count} {} no effect: no network has `fabric: bgp`; set it in a ClusterNetwork", if *count == 1 { "Calico object has" } else { "Calico objects have" })]
     IdleBgp { count: usize },
+    /// An IPPool is for load balancers, but the store is not Kubernetes.
+    #[error("IPPool {pool} has no effect: only Services in Kubernetes get LoadBalancer addresses")]
+    IdleLoadBalancerPool { pool: Name },
     /// A BGPPeer refers to a BGPFilter that does not exist.
     #[error(
         "BGPPeer {peer}: all routes are rejected, because there is no BGPFilter {filter}; create the BGPFilter, or remove it \
@@ -209,6 +215,12 @@ pub enum Condition {
         /// The router's other address, whose session has no filter.
         open: IpAddr,
     },
+    /// A BGPPeer's `reachableBy` is not a neighbor of this node.
+    #[error(
+        "no route to BGP peer {peer} was added, because its reachableBy {gateway} is not on a link of this node; correct it, \
+         or limit the BGPPeer with nodeSelector"
+    )]
+    GatewayOffLink { peer: IpAddr, gateway: IpAddr },
     /// Two IPPools overlap.
     #[error("IPPool {pool} is not used, as it overlaps IPPool {other}; delete one of them")]
     PoolOverlap {
@@ -253,16 +265,18 @@ impl Condition {
             Condition::UnaskedCallRules { .. } => "NobodyAsks",
             Condition::TakenSocket { .. } => "AuthorizerNameTaken",
             Condition::ClosedRules { .. } => "PolicyRuleNotUnderstood",
+            Condition::Hazard { .. } => "ObjectInvalid",
             Condition::NoProfile { .. } => "ProfileMissing",
             Condition::NoHostLink { .. } => "HostInterfaceUnknown",
             Condition::LackingKinds { .. } | Condition::LackingServiceMesh { .. } => "NodesLackKinds",
             Condition::LackingProtections { .. } => "NodesLackProtections",
             Condition::IdlePolicies { .. } => "PoliciesNotEnforced",
-            Condition::IdleBgp { .. } => "BgpObjectsWithoutEffect",
+            Condition::IdleBgp { .. } | Condition::IdleLoadBalancerPool { .. } => "BgpObjectsWithoutEffect",
             Condition::NoFilter { .. } => "BgpFilterMissing",
             Condition::NoSession { .. } => "BgpSessionNotConfigured",
             Condition::IdlePeers { .. } => "BgpPeerWithoutEffect",
             Condition::FilterBypassed { .. } => "BgpFilterBypassed",
+            Condition::GatewayOffLink { .. } => "BgpGatewayOffLink",
             Condition::PoolOverlap { .. } => "IpPoolsOverlap",
             Condition::PoolsForSome { .. } => "NamespacesWithoutIpPool",
             Condition::NetworkGone { .. } => "NetworkGone",
@@ -308,16 +322,19 @@ impl Condition {
                 | Condition::UnaskedCallRules { .. }
                 | Condition::TakenSocket { .. }
                 | Condition::ClosedRules { .. }
+                | Condition::Hazard { .. }
                 | Condition::NoProfile { .. }
                 | Condition::NoHostLink { .. }
                 | Condition::LackingKinds { .. }
                 | Condition::LackingServiceMesh { .. }
                 | Condition::LackingProtections { .. }
                 | Condition::IdleBgp { .. }
+                | Condition::IdleLoadBalancerPool { .. }
                 | Condition::NoFilter { .. }
                 | Condition::NoSession { .. }
                 | Condition::IdlePeers { .. }
                 | Condition::FilterBypassed { .. }
+                | Condition::GatewayOffLink { .. }
                 | Condition::PoolOverlap { .. }
                 | Condition::PoolsForSome { .. }
                 // In these cases the configuration itself denies this node a block.

@@ -21,8 +21,8 @@ use crate::policy::{table, warnings};
 use crate::workloads::names::other_names;
 use crate::{
     Attached, Bridge, Choice, Condition, Decision, EndpointChoice, GATEWAY_IPV4, GATEWAY_IPV6, NetworkChoice,
-    NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, bgp, containers, dns, paths,
-    segment,
+    NodeChoice, PeerChoice, PeerRoutes, Phase, PodNetwork, Scope, World, addresses, bgp, containers, dns,
+    paths, segment,
 };
 
 /// Returns the desired state of a scope. The decision for an unknown scope is empty.
@@ -100,21 +100,27 @@ fn decide_node(world: &World) -> Decision {
         has_bridge_policy: served.iter().any(|it| it.policy && it.attachment == Attachment::Bridge),
         has_host_ports: world.workloads.endpoints().any(|attached| !attached.endpoint.host_ports.is_empty()),
         speaks_bgp: bgp::bgp_speaker(world).is_some(),
+        routes_to_peers: bgp::routes_to_peers(world),
         name_servers,
         fallback_resolvers: dns::fallback_resolvers(world),
         has_internal_pods: world.workloads.interfaces().any(Endpoint::is_internal),
     };
+    // The node's previous entry names the addresses that it has borrowed. That entry stays until they are known again.
+    let knows_loans =
+        world.local.in_sync() || !world.ipam.own_blocks().any(|(_, block)| tartan_ipam::is_small(block));
+    let with_loans = |own: Node| Node { loans: world.ipam.loans.published(), ..own };
     let no_uplink = world.local.no_uplink().into_iter().cloned().map(Condition::NoUplink);
     Decision {
         choice: Some(Choice::Node(choice)),
         // Other nodes cannot reach a node without an uplink address, so it is not published yet.
-        publish: own.filter(|_| world.local.uplink().is_some()),
+        publish: own.filter(|_| world.local.uplink().is_some() && knows_loans).map(with_loans),
         conditions: no_uplink
             .chain(egress::too_many_ranges(world))
             .chain(warnings::unenforced_policies(world))
             .chain(warnings::current(world).iter().cloned())
             .chain(gaps::object_warnings(world))
-            .chain(pools::overlapping_pools(world))
+            .chain(gaps::unreachable_gateways(world))
+            .chain(pools::warnings(world))
             .collect(),
         ..Decision::default()
     }
@@ -208,6 +214,13 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         address_link: address_link.or(world.local.marks_addresses().then_some(IfName::LOOPBACK)),
         underlay_addresses,
         blocks: world.ipam.served_blocks(&network.name, &world.local.id()).collect(),
+        single_addresses: world
+            .ipam
+            .single_addresses(&world.local.id())
+            .filter(|address| {
+                addresses::network_of(world, *address).is_some_and(|it| it.name == network.name)
+            })
+            .collect(),
         bridge,
         loose_rp_filter: paths::allowed_paths(world, &network.paths).len() > 1
             && world.ipam.carries(network, Family::Ipv4),
@@ -335,7 +348,7 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
     };
     let gateway_mac = bridge.as_ref().map_or_else(|| host_mac(endpoint.mac), |bridge| bridge.mac);
     let sources =
-        Family::ALL.into_iter().filter_map(|family| world.ipam.source(&endpoint.network, family)).collect();
+        endpoint.blocks.iter().filter_map(|block| source_to_pod(world, &endpoint.network, block)).collect();
     let policy_rows = table::endpoint_rows(world, &endpoint);
     let bridge = bridge.map(|bridge| bridge.name);
     let network = world.networks.get(&endpoint.network);
@@ -365,6 +378,17 @@ fn endpoint_choice(world: &World, endpoint: Endpoint, mtu: Mtu, open: bool) -> E
         sources,
         policy_rows,
     }
+}
+
+/// Returns the source address of this node's own traffic to its pods in a block.
+fn source_to_pod(world: &World, name: &NetworkName, block: &Cidr) -> Option<IpAddr> {
+    // The kernel removes a route together with its source address, so that must be on the uplink now.
+    let own = world.local.node().filter(|_| world.local.no_uplink().is_none());
+    let of_uplink = world.networks.get(name).zip(own).and_then(|(network, own)| {
+        let is_direct = paths::is_direct_between(world, network, (&own, &own), block);
+        paths::uplink_source(network, &own, block.family()).filter(|_| is_direct)
+    });
+    of_uplink.or_else(|| world.ipam.source(name, block.family()))
 }
 
 /// Returns the on-link range and the gateway for a pod's address. In a segment the whole pool is on-link.

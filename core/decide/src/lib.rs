@@ -52,7 +52,7 @@ pub use dns::AddressOwner;
 pub use ipam::blocks::{NoFreeBlock, PoolBlocks};
 pub use ipam::request::{AddressRequest, Reservation};
 pub use ipam::state::{AddressInBlock, Allocations, Loan};
-pub use local::LocalNode;
+pub use local::{LocalNode, ServiceAddresses};
 pub use lower::endpoint::rows_inside_pod;
 pub use lower::{GATEWAY_IPV4, GATEWAY_IPV6, is_learned, is_retried, lower};
 pub use networks::conflict::{Conflict, MAX_POOLS};

@@ -40,9 +40,17 @@ pub struct LocalNode {
     store_servers: BTreeSet<SocketAddr>,
     /// The host's DNS resolvers that containers can reach, in the host's order.
     resolvers: Vec<IpAddr>,
-    /// The addresses of Services that have an endpoint on this node and are announced only by such nodes.
-    local_services: BTreeSet<IpAddr>,
+    services: ServiceAddresses,
     in_sync: bool,
+}
+
+/// The Service addresses for which this node accepts traffic from outside the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceAddresses {
+    /// The addresses of Services with `externalTrafficPolicy: Local` that have a ready endpoint on this node.
+    pub local: BTreeSet<IpAddr>,
+    /// The load balancer addresses of all other Services.
+    pub load_balancers: BTreeSet<IpAddr>,
 }
 
 impl LocalNode {
@@ -62,7 +70,7 @@ impl LocalNode {
             unreachable: Vec::new(),
             store_servers: BTreeSet::new(),
             resolvers: Vec::new(),
-            local_services: BTreeSet::new(),
+            services: ServiceAddresses::default(),
             in_sync: false,
         }
     }
@@ -99,6 +107,7 @@ impl LocalNode {
             unreachable,
             knows,
             health: None,
+            loans: None,
         })
     }
 
@@ -146,6 +155,13 @@ impl LocalNode {
         found.map(|(name, _)| name.clone())
     }
 
+    /// Returns the uplink or router link that has an address in its subnet.
+    pub(crate) fn link_to(&self, neighbor: IpAddr) -> Option<IfName> {
+        let own = self.uplink_addresses().chain(self.router_links.iter().flat_map(|link| &link.addresses));
+        let own = own.filter(|own| own.network().contains(neighbor)).map(InterfaceAddress::address);
+        self.link_with(&own.collect::<Vec<_>>())
+    }
+
     /// Returns all labels of this node, including those of its Node object.
     pub(crate) fn labels(&self, objects: &Objects) -> BTreeMap<String, String> {
         objects.merge_node_labels(&self.name, &self.labels)
@@ -179,8 +195,8 @@ impl LocalNode {
         assign(&mut self.resolvers, resolvers)
     }
 
-    pub(crate) fn local_services(&self) -> &BTreeSet<IpAddr> {
-        &self.local_services
+    pub(crate) fn services(&self) -> &ServiceAddresses {
+        &self.services
     }
 
     pub(crate) fn set_uplink(&mut self, uplink: Uplink) -> bool {
@@ -223,8 +239,8 @@ impl LocalNode {
         self.store_servers = servers;
     }
 
-    pub(crate) fn set_local_services(&mut self, addresses: BTreeSet<IpAddr>) -> bool {
-        assign(&mut self.local_services, addresses)
+    pub(crate) fn set_services(&mut self, addresses: ServiceAddresses) -> bool {
+        assign(&mut self.services, addresses)
     }
 
     pub(crate) fn set_in_sync(&mut self) -> bool {

@@ -85,6 +85,9 @@ fn lower_node(node: &NodeChoice) -> Vec<Row> {
     rows.extend(
         node.fallback_resolvers.iter().flat_map(|(server, resolver)| lower_fallback(*server, *resolver)),
     );
+    let to_peer =
+        |(peer, gateway, link): &(IpAddr, IpAddr, IfName)| via(Cidr::host(*peer), *gateway, link, None);
+    rows.extend(node.routes_to_peers.iter().map(to_peer).map(Row::Route));
     rows.extend(node.sleeve.iter().flat_map(|mtu| lower_sleeve(node, *mtu)));
     for table in POD_TABLES {
         rows.extend(node.addresses.iter().map(|address| element(table, ElementValue::Node(*address))));
@@ -133,7 +136,7 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
     let egress = node.egress.as_ref();
     let parts = egress.map(|out| Parts {
         masquerade: !out.masquerade.is_empty(),
-        isolation: !out.cross_network.is_empty() || node.has_internal_pods,
+        isolation: !out.cross_network.is_empty() || !out.services.is_empty() || node.has_internal_pods,
         judged: node.has_bridge_policy,
         host_ports: node.has_host_ports || !node.fallback_resolvers.is_empty(),
     });
@@ -146,6 +149,9 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         rows.extend(all(&out.masquerade, ElementValue::Masquerade));
         rows.extend(all(&out.no_masquerade, ElementValue::NoMasquerade));
         rows.extend(all(&out.cross_network, ElementValue::CrossNetwork));
+        rows.extend(
+            out.services.iter().map(|range| element(TableFamily::Inet, ElementValue::ServiceRange(*range))),
+        );
         let encrypted = out.pods.iter().filter(|_| node.refuses_plain).copied();
         rows.extend(encrypted.map(|range| element(TableFamily::Inet, ElementValue::EncryptedRange(range))));
     }
@@ -172,8 +178,12 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         rows.extend(forwarding_link(device, &families));
     }
     // Only one link holds the node's addresses. Routes over other links name them as their preferred source.
-    let own =
-        |link| network.blocks.iter().map(move |block| own_address(link, tartan_ipam::own_address(block)));
+    let ordinary = || network.blocks.iter().filter(|block| !tartan_ipam::is_small(block));
+    let own = |link| {
+        let addresses =
+            ordinary().map(tartan_ipam::own_address).chain(network.single_addresses.iter().copied());
+        addresses.map(move |address| own_address(link, address))
+    };
     rows.extend(network.address_link.iter().flat_map(own));
     if network.restricts_vxlan_sources && !network.underlay_addresses.is_empty() {
         rows.push(element(TableFamily::Inet, ElementValue::Vxlan(network.port, network.vni)));
@@ -198,7 +208,7 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         rows.push(Row::Sysctl(Sysctl { key: localnet, value: network.has_loopback_ports.into() }));
         match &network.segment {
             Some(segment) => rows.extend(lower_segment(network, segment, &bridge.name)),
-            None => rows.extend(network.blocks.iter().flat_map(|block| onto_bridge(&bridge.name, block))),
+            None => rows.extend(ordinary().flat_map(|block| onto_bridge(&bridge.name, block))),
         }
         if families.contains(&Family::Ipv6) {
             // Without a link-local address, the kernel sends no neighbor solicitations for packets that it forwards
@@ -316,7 +326,10 @@ fn lower_path(
         Path::Direct => {
             let remote = path.underlay.remote;
             let link = &routes.uplink;
-            let route = |(block, source): &(Cidr, Option<IpAddr>)| via(*block, remote, link, *source);
+            let route = |(block, source): &(Cidr, Option<IpAddr>)| {
+                let mut direct = routes.direct_sources.iter().copied();
+                via(*block, remote, link, direct.find(|it| Family::of(*it) == block.family()).or(*source))
+            };
             blocks.map(|block| Row::Route(finish(route(block)))).collect()
         }
         Path::Vxlan => {

@@ -11,6 +11,8 @@ use crate::maps::put;
 
 /// The label that holds a node's name (Kubernetes, "Well-Known Labels, Annotations and Taints").
 const HOSTNAME: &str = "kubernetes.io/hostname";
+/// The label with the operating system, which Kubernetes gives every node.
+const OS: &str = "kubernetes.io/os";
 
 /// The objects from [`crate::Update::Object`], which are read by their Rust type.
 #[derive(Debug, Clone, Default)]
@@ -64,7 +66,8 @@ impl Objects {
         name: &NodeName,
         configured: &BTreeMap<String, String>,
     ) -> BTreeMap<String, String> {
-        let mut labels = BTreeMap::from([(HOSTNAME.to_owned(), name.to_string())]);
+        let mut labels =
+            BTreeMap::from([(HOSTNAME.to_owned(), name.to_string()), (OS.to_owned(), "linux".to_owned())]);
         labels.extend(configured.clone());
         let written = self.node(name).into_iter().flat_map(|node| &node.metadata.labels);
         labels.extend(written.map(|(key, value)| (key.as_str().to_owned(), value.as_str().to_owned())));
@@ -94,6 +97,7 @@ mod tests {
             unreachable: None,
             knows: 0,
             health: None,
+            loans: None,
         };
         let mut objects = Objects::default();
         let text = "{apiVersion: projectcalico.org/v3, kind: Node, metadata: {name: n1, labels: {rack: r1}}}";

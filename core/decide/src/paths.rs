@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, NetworkName, Node, NodeId, Path, PathFault};
-use tartan_objects::network::{MtuChoice, Network};
+use tartan_objects::network::{MtuChoice, Network, NodeSourceAddress};
 use tartan_paths::{Carrier, PathSelection, Payload, Reason, RejectedPath, SelectedPath, path_mtu};
 
 use crate::{Choice, PeerRoutes, RetriedPath, Scope, World, segment};
@@ -126,14 +126,54 @@ pub(crate) fn select_path(
     Traffic { family, paths }: Traffic<'_>,
 ) -> PathSelection {
     let paths = with_sleeve(paths, is_encrypted_to(world, peer));
-    tartan_paths::choose(own, peer, &paths, family, |path| {
+    let against = |path: &SelectedPath| {
         let unencrypted = || why_unencrypted(world, peer, path.path, &network.paths);
         let no_relay = || if path.path == Path::Relay { why_no_relay(world, peer) } else { None };
         let lost = || {
             why_nat_blocks(world, (own, peer), path).or_else(|| path_fault(world, network, peer, path.path))
         };
         why_misdirected(world, peer, path).or_else(unencrypted).or_else(no_relay).or_else(lost)
-    })
+    };
+    let selection = tartan_paths::choose(own, peer, &paths, family, against);
+    // Without a tunnel to fall back to, packets go to the routers, which have learned the pods' routes. Probes show if they have.
+    let needs_routers =
+        selection.selected.is_none() && network.bgp.is_some() && paths.contains(&Path::Direct);
+    let routed = needs_routers.then(|| tartan_paths::through_routers(own, peer, family)).flatten();
+    match routed.filter(|path| matches!(against(path), None | Some(Reason::Fault { .. }))) {
+        Some(path) => PathSelection { selected: Some(path), retried: Vec::new(), rejected: Vec::new() },
+        None => selection,
+    }
+}
+
+/// Returns the address from which a node connects to a network's pods on the path `direct`, if that is its underlay address.
+pub(crate) fn uplink_source(network: &Network, node: &Node, family: Family) -> Option<IpAddr> {
+    /// The first agent generation (`Node::knows`) that supports `nodeSourceAddress`.
+    const GENERATION: u32 = 5;
+    let is_set = network.node_source_address == NodeSourceAddress::Uplink && node.knows >= GENERATION;
+    node.address(family).filter(|_| is_set)
+}
+
+/// Returns true if a node's packets to a block of another node, or to its own, count as taking the path `direct`. Faults are
+/// known only of this node's own paths.
+pub(crate) fn is_direct_between(
+    world: &World,
+    network: &Network,
+    (from, to): (&Node, &Node),
+    block: &Cidr,
+) -> bool {
+    let (family, paths) = (block.family(), network.paths_to(block));
+    let may_be_direct = paths.contains(&Path::Direct) && !world.networks.is_encrypted();
+    let pair = [(from, to), (to, from)].into_iter().find(|(own, _)| own.id == world.local.id());
+    let selected = match pair {
+        _ if from.id == to.id => return may_be_direct,
+        Some(pair) => select_path(world, network, pair, Traffic { family, paths }).selected,
+        None if may_be_direct => {
+            let selected = tartan_paths::choose(from, to, paths, family, |_| None).selected;
+            selected.or_else(|| tartan_paths::through_routers(from, to, family))
+        }
+        None => None,
+    };
+    selected.is_some_and(|selected| selected.path == Path::Direct)
 }
 
 /// Returns NAT as the reason why a peer does not answer directly through the sleeve, if NAT explains the silence.
@@ -288,11 +328,18 @@ fn path_fault(world: &World, network: &Network, peer: &Node, path: Path) -> Opti
 /// Returns what a firewall between the nodes must let pass for a path, or `None` if the peer has no such path.
 pub fn carrier(world: &World, network: &Network, peer: &Node, path: Path) -> Option<Carrier> {
     Some(match path {
+        Path::Direct if is_behind_router(world, peer) => Carrier::RoutedPods,
         Path::Direct => Carrier::Pods,
         Path::Vxlan if cipher_of(world, &peer.id, path).is_some() => Carrier::Esp,
         Path::Vxlan => Carrier::Udp(network.vxlan.port.get()),
         Path::Sleeve | Path::Relay => Carrier::Udp(peer.sleeve?.port.get()),
     })
+}
+
+/// Returns true if this node shares no link with a peer.
+fn is_behind_router(world: &World, peer: &Node) -> bool {
+    // IPv4 packets can use a next hop of either family.
+    world.local.node().is_some_and(|own| !tartan_paths::are_on_link(&own, peer, Family::Ipv4))
 }
 
 /// Returns the path to a peer that is in use because better ones lose packets, and their faults.
@@ -354,6 +401,11 @@ pub(crate) fn peer_routes(
         blocks,
         rejected: selection.rejected,
         uses_bgp: network.bgp.is_some(),
+        is_on_link: traffic.iter().all(|traffic| tartan_paths::are_on_link(own, peer, traffic.family)),
+        direct_sources: Family::ALL
+            .into_iter()
+            .filter_map(|family| uplink_source(network, own, family))
+            .collect(),
         stations,
     })
 }

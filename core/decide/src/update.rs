@@ -19,7 +19,7 @@ use tartan_objects::policy::NetworkPolicy;
 use tartan_objects::service::Backend;
 use tartan_paths::PathState;
 
-use crate::{AddressInBlock, AddressRequest, Loan, PeerEncryption, Reservation, Scope};
+use crate::{AddressInBlock, AddressRequest, Loan, PeerEncryption, Reservation, Scope, ServiceAddresses};
 
 /// A change to the cluster, to this node or to its pods. Updates never describe the kernel objects that the agent
 /// manages.
@@ -55,8 +55,8 @@ pub enum Update {
     /// The ranges that Kubernetes assigned to this node (`spec.podCIDRs`). If a pool of the network `default` contains
     /// such a range, this node gets that range and no other block from the pool.
     PodCidrs(Vec<Cidr>),
-    /// The addresses of Services that have an endpoint on this node and accept traffic only on nodes that have one.
-    LocalServices(BTreeSet<IpAddr>),
+    /// The Service addresses for which this node accepts traffic from outside the cluster.
+    Services(ServiceAddresses),
 
     // Other nodes, networks, and the objects that configure them.
     Node(NodeId, Option<Node>),
@@ -128,6 +128,9 @@ pub enum Update {
     Waiting(BTreeSet<AddressRequest>),
     /// Replaces the set of Docker address reservations that wait for a block or a borrowed address.
     Reserving(BTreeSet<Reservation>),
+    /// The store can hold single addresses inside other nodes' blocks, so routed networks can borrow them. Carries a random
+    /// number, from which the IDs of requests are counted.
+    StoresLoans(u64),
     /// Nodes lend each other addresses, so a pod can keep its address when it moves to another node.
     LendsAddresses,
     /// Another node requests one of this node's addresses, or already uses it. The address is lent unless it is in use.

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use tartan_model::{InterfaceAddress, NodeId, NodeName};
 use tartan_policy::CacheInvalidation;
 
+use crate::ipam::borrowing;
 use crate::policy::state::PolicyInputs;
+use crate::update::dirty;
 use crate::{
     AddressInBlock, Allocations, Decision, Effects, LocalNode, Networks, Objects, Peers, PolicyState,
     Refused, Reservation, Scope, Update, Workloads, apply, decide,
@@ -49,9 +51,10 @@ impl World {
         apply::dispatch(self, update)
     }
 
-    /// Ends a batch of updates: recompiles policies, and begins a new epoch if a verdict may have changed.
+    /// Ends a batch of updates: settles address loans, recompiles policies, and begins a new epoch if a verdict may have changed.
     pub fn finish_batch(&mut self) -> Effects {
-        self.update_policy(PolicyState::finish_batch)
+        let loans = dirty(borrowing::settle(self));
+        loans.and(self.update_policy(PolicyState::finish_batch))
     }
 
     /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until

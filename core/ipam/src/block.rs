@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Range;
 
-use tartan_model::Cidr;
+use tartan_model::{Cidr, MIN_BLOCK_ADDRESSES};
 use thiserror::Error;
 
 use crate::ranges::Ranges;
@@ -60,9 +61,29 @@ pub fn gateway(block: &Cidr) -> IpAddr {
     block.nth(1).unwrap_or(block.first())
 }
 
-/// How many pods a block has addresses for: all but the first two and the last.
+/// Returns true for a block of one or two addresses. It reserves none for its node.
+pub fn is_small(block: &Cidr) -> bool {
+    block.size() < MIN_BLOCK_ADDRESSES
+}
+
+/// Returns the number of addresses that pods can get from a block: all but the first two and the last, unless it is small.
 pub fn capacity(block: &Cidr) -> u128 {
-    block.size().saturating_sub(FIRST + 1)
+    if is_small(block) { block.size() } else { block.size() - (FIRST + 1) }
+}
+
+/// Returns the addresses that pods can get from a block, the highest first.
+pub fn pod_addresses(block: Cidr) -> impl Iterator<Item = IpAddr> {
+    pod_positions(&block).rev().filter_map(move |position| block.nth(position))
+}
+
+/// Returns true if a pod can get this address of a block.
+pub fn is_for_pods(block: &Cidr, address: IpAddr) -> bool {
+    block.position(address).is_some_and(|position| pod_positions(block).contains(&position))
+}
+
+fn pod_positions(block: &Cidr) -> Range<u128> {
+    let first = if is_small(block) { 0 } else { FIRST };
+    first..first + capacity(block)
 }
 
 /// The addresses of one block that this node owns.
@@ -91,11 +112,14 @@ pub struct BlockAddresses {
 impl BlockAddresses {
     /// A block that no address was ever given from.
     pub fn new(block: Cidr) -> BlockAddresses {
-        let free = match capacity(&block) {
-            0 => Ranges::default(),
-            capacity => Ranges::from_to(FIRST, FIRST + capacity - 1),
-        };
-        BlockAddresses { block, free, fresh: FIRST, released: Queue::default(), used: 0 }
+        let Range { start, end } = pod_positions(&block);
+        BlockAddresses {
+            block,
+            free: Ranges::from_to(start, end - 1),
+            fresh: start,
+            released: Queue::default(),
+            used: 0,
+        }
     }
 
     /// The next address that is in none of these ranges: the lowest fresh one, else the one released the longest ago, else the
@@ -108,7 +132,7 @@ impl BlockAddresses {
                 self.fresh = fresh + 1;
                 fresh
             }
-            None => self.released.oldest(&reserved).or_else(|| self.lowest_from(FIRST, &reserved))?,
+            None => self.released.oldest(&reserved).or_else(|| self.lowest_from(0, &reserved))?,
         };
         self.take(position);
         self.block.nth(position)
@@ -158,12 +182,7 @@ impl BlockAddresses {
 
     /// Gives an address back.
     pub fn release(&mut self, address: IpAddr) -> Released {
-        let in_use = |position: &u128| {
-            self.is_for_pods(*position)
-                && !self.free.contains(*position)
-                && !self.released.contains(*position)
-        };
-        let Some(position) = self.block.position(address).filter(in_use) else {
+        let Some(position) = self.block.position(address).filter(|_| self.is_used(address)) else {
             return Released { was_used: false, forgotten: None };
         };
         self.used -= 1;
@@ -172,6 +191,13 @@ impl BlockAddresses {
             self.free.insert(forgotten);
         }
         Released { was_used: true, forgotten: forgotten.and_then(|forgotten| self.block.nth(forgotten)) }
+    }
+
+    /// Returns true if an address of this block is in use.
+    pub fn is_used(&self, address: IpAddr) -> bool {
+        self.block.position(address).is_some_and(|position| {
+            self.is_for_pods(position) && !self.free.contains(position) && !self.released.contains(position)
+        })
     }
 
     /// How many addresses are in use.
@@ -188,7 +214,7 @@ impl BlockAddresses {
 
     /// Whether pods can have this position at all.
     fn is_for_pods(&self, position: u128) -> bool {
-        (FIRST..FIRST + capacity(&self.block)).contains(&position)
+        pod_positions(&self.block).contains(&position)
     }
 }
 

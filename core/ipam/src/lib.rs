@@ -6,5 +6,8 @@ mod block;
 mod choice;
 mod ranges;
 
-pub use block::{BlockAddresses, IpamError, MAX_RELEASED, Released, capacity, gateway, own_address};
+pub use block::{
+    BlockAddresses, IpamError, MAX_RELEASED, Released, capacity, gateway, is_for_pods, is_small, own_address,
+    pod_addresses,
+};
 pub use choice::{BlockCount, choose_block, count_blocks, count_free_blocks, reserved_block, useless_blocks};

@@ -8,6 +8,7 @@ mod container;
 mod encryption;
 mod health;
 mod host_port;
+mod loans;
 mod name;
 mod names;
 mod node;
@@ -24,6 +25,7 @@ pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, Run
 pub use encryption::Encryption;
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
+pub use loans::{AddressLoans, LoanPurpose, LoanRequest};
 pub use name::{
     ContainerId, IfName, ListName, Name, NameError, NetworkName, NodeId, NodeName, ObjectName, PodName,
     PolicyName, ServiceAccountName,

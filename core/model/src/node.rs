@@ -9,12 +9,12 @@ use thiserror::Error;
 
 use crate::name::shorten;
 use crate::{
-    Bandwidth, Cidr, Container, ContainerId, Family, HealthSummary, HostPort, IfName, InterfaceAddress,
-    ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, SleeveEnd,
+    AddressLoans, Bandwidth, Cidr, Container, ContainerId, Family, HealthSummary, HostPort, IfName,
+    InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, SleeveEnd,
 };
 
 /// The generation of object kinds and features that this release supports, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 4;
+pub const KNOWN_KINDS: u32 = 5;
 
 /// A node as the others see it: this is what it publishes in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +53,9 @@ pub struct Node {
     /// Its health. Older releases publish none.
     #[serde(default, deserialize_with = "HealthSummary::read", skip_serializing_if = "Option::is_none")]
     pub health: Option<Box<HealthSummary>>,
+    /// The addresses that it borrows and lends. `None` if it does not lend addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loans: Option<Box<AddressLoans>>,
 }
 
 impl Node {
@@ -114,7 +117,7 @@ pub struct NatAddress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 pub enum Path {
-    /// By a route through the peer's own address, where both are on one link.
+    /// Without encapsulation: on a common link, or with BGP through routers that have routes to the pods.
     Direct,
     /// In VXLAN by the kernel (RFC 7348).
     Vxlan,

@@ -7,7 +7,8 @@ use thiserror::Error;
 
 use crate::{Cidr, Family, NodeName};
 
-/// The fewest addresses a block may have: its network, gateway and last address are never given to a pod.
+/// The size of the smallest block whose first two addresses and last address are reserved. Pods get every address of a
+/// smaller block.
 pub const MIN_BLOCK_ADDRESSES: u128 = 4;
 /// The fewest addresses a pool may have.
 pub const MIN_POOL_ADDRESSES: u128 = 16;
@@ -152,8 +153,27 @@ impl Pool {
         if cidr.size() < MIN_POOL_ADDRESSES {
             return Err(PoolError::TooSmall { cidr, have: cidr.size() });
         }
-        let max = cidr.family().bits() - 2;
-        let block_size = block_size.unwrap_or_else(|| usual_size(&cidr));
+        Pool::with_blocks_up_to(
+            cidr,
+            block_size.unwrap_or_else(|| usual_size(&cidr)),
+            cidr.family().bits() - 2,
+        )
+    }
+
+    /// Returns a pool for routed pods, which need no gateway in their block. A block may be a single address.
+    ///
+    /// # Errors
+    /// Fails if a block does not fit into the range.
+    pub fn routed(cidr: Cidr, block_size: u8) -> Result<Pool, PoolError> {
+        Pool::with_blocks_up_to(cidr, block_size, cidr.family().bits())
+    }
+
+    /// Returns true if its blocks are too small to reserve addresses for their node and for a gateway.
+    pub fn has_small_blocks(&self) -> bool {
+        self.block_size() > self.family().bits() - 2
+    }
+
+    fn with_blocks_up_to(cidr: Cidr, block_size: u8, max: u8) -> Result<Pool, PoolError> {
         if (cidr.length()..=max).contains(&block_size) {
             Ok(Pool {
                 cidr,

@@ -40,6 +40,9 @@ pub struct KubeMeta {
     /// Distinguishes it from earlier and later objects of this name.
     #[serde(skip_serializing)]
     pub uid: String,
+    /// Changes with every write. A write that names it fails if the object has changed since.
+    #[serde(rename = "resourceVersion", deserialize_with = "nullable", skip_serializing)]
+    pub resource_version: String,
     /// Counts the changes of what people want of it.
     #[serde(skip_serializing)]
     pub generation: i64,

@@ -11,13 +11,13 @@ use crate::calico::{Checked, Mistake, Resource, RuleAction, kind, nets};
 use crate::label::LabelSelector;
 use crate::meta::nullable;
 use crate::policy::{PolicyPort, Ports, Protocol};
-use crate::written::{Ignored, unless_empty};
+use crate::written::unless_empty;
 
 /// The greatest priority.
-const MAX_PRIORITY: u16 = 1000;
+pub(crate) const MAX_PRIORITY: u16 = 1000;
 /// What rules may name.
-const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks; nodes and domainNames are \
-     not supported";
+const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks or nodes; rules by DNS \
+     name (domainNames) are not supported yet";
 const PROTOCOLS: &str =
     "a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort";
 
@@ -105,6 +105,8 @@ pub enum ClusterPeer {
     Subject(ClusterSubject),
     /// Addresses, also those of pods; only as servers.
     Networks(Vec<Cidr>),
+    /// The nodes with these labels, at any of their addresses; only as servers.
+    Nodes(LabelSelector),
     /// Something that this release does not know.
     Unknown,
 }
@@ -181,19 +183,17 @@ struct WrittenPods {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-struct WrittenPeer {
+pub(crate) struct WrittenPeer {
     #[serde(skip_serializing_if = "Option::is_none")]
     namespaces: Option<LabelSelector>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pods: Option<WrittenPods>,
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     networks: Vec<Cidr>,
-    /// Experimental.
-    #[serde(rename = "nodes", skip_serializing)]
-    _nodes: Ignored,
-    /// Experimental.
-    #[serde(rename = "domainNames", skip_serializing)]
-    _domain_names: Ignored,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nodes: Option<LabelSelector>,
+    #[serde(deserialize_with = "nullable", skip_serializing)]
+    domain_names: Vec<String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -240,13 +240,7 @@ impl TryFrom<WrittenSpec> for ClusterPolicySpec {
             return Err(ClusterPolicyError::Priority(priority));
         }
         let ingress = ingress.into_iter().map(|WrittenIngress { name, action, from, protocols }| {
-            // Ranges are of servers only.
-            let peer = |peer: WrittenPeer| match ClusterPeer::from(peer) {
-                ClusterPeer::Networks(_) => ClusterPeer::Unknown,
-                peer => peer,
-            };
-            let peers = from.into_iter().map(peer).collect();
-            rule(name, action, peers, protocols)
+            rule(name, action, from.into_iter().map(ClusterPeer::client).collect(), protocols)
         });
         let egress = egress.into_iter().map(|WrittenEgress { name, action, to, protocols }| {
             rule(name, action, to.into_iter().map(ClusterPeer::from).collect(), protocols)
@@ -326,11 +320,23 @@ impl From<ClusterSubject> for WrittenSubject {
 
 impl From<WrittenPeer> for ClusterPeer {
     fn from(written: WrittenPeer) -> ClusterPeer {
-        let WrittenPeer { namespaces, pods, networks, .. } = written;
+        let WrittenPeer { namespaces, pods, networks, nodes, domain_names } = written;
         let names_pods = namespaces.is_some() || pods.is_some();
-        match ClusterSubject::try_from(WrittenSubject { namespaces, pods }) {
-            Ok(subject) if networks.is_empty() => ClusterPeer::Subject(subject),
-            Err(_) if !names_pods && !networks.is_empty() => ClusterPeer::Networks(networks),
+        match (ClusterSubject::try_from(WrittenSubject { namespaces, pods }), nodes) {
+            _ if !domain_names.is_empty() => ClusterPeer::Unknown,
+            (Ok(subject), None) if networks.is_empty() => ClusterPeer::Subject(subject),
+            (Err(_), None) if !names_pods && !networks.is_empty() => ClusterPeer::Networks(networks),
+            (Err(_), Some(nodes)) if !names_pods && networks.is_empty() => ClusterPeer::Nodes(nodes),
+            _ => ClusterPeer::Unknown,
+        }
+    }
+}
+
+impl ClusterPeer {
+    /// Reads the peer of an ingress rule, which can only be pods.
+    pub(crate) fn client(written: WrittenPeer) -> ClusterPeer {
+        match ClusterPeer::from(written) {
+            pods @ ClusterPeer::Subject(_) => pods,
             _ => ClusterPeer::Unknown,
         }
     }
@@ -344,6 +350,7 @@ impl From<ClusterPeer> for WrittenPeer {
                 WrittenPeer { namespaces, pods, ..WrittenPeer::default() }
             }
             ClusterPeer::Networks(networks) => WrittenPeer { networks, ..WrittenPeer::default() },
+            ClusterPeer::Nodes(nodes) => WrittenPeer { nodes: Some(nodes), ..WrittenPeer::default() },
             ClusterPeer::Unknown => WrittenPeer::default(),
         }
     }
@@ -400,13 +407,25 @@ impl From<ClusterProtocol> for WrittenProtocol {
 
 impl Checked for ClusterNetworkPolicy {
     fn not_in_files(&self) -> Mistake {
-        let lists = [("ingress", &self.spec.ingress), ("egress", &self.spec.egress)];
+        self.spec.unsupported_rule(PROTOCOLS)
+    }
+}
+
+impl ClusterPolicySpec {
+    /// Returns true if a rule has the peer `nodes`.
+    pub fn selects_nodes(&self) -> bool {
+        self.egress.iter().flat_map(|rule| &rule.peers).any(|peer| matches!(peer, ClusterPeer::Nodes(_)))
+    }
+
+    /// Returns the first rule with an unknown peer or protocol. `protocols` explains how the policy's kind names protocols.
+    pub(crate) fn unsupported_rule(&self, protocols: &str) -> Mistake {
+        let lists = [("ingress", &self.ingress), ("egress", &self.egress)];
         lists.into_iter().find_map(|(key, rules)| {
             let mistake = |(at, rule): (usize, &ClusterRule)| {
                 let reason = if rule.peers.is_empty() || rule.peers.contains(&ClusterPeer::Unknown) {
                     PEERS
                 } else if rule.protocols.contains(&ClusterProtocol::Unknown) {
-                    PROTOCOLS
+                    protocols
                 } else {
                     return None;
                 };

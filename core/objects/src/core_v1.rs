@@ -1,6 +1,7 @@
 //! The `v1` objects of Kubernetes that policies speak of: Namespace, Pod, ServiceAccount. People paste whole ones, so what
 //! does not matter here is passed over.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -74,6 +75,30 @@ pub struct Pod {
     /// Its containers and account.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "PodSpec::is_empty")]
     pub spec: PodSpec,
+    /// Its addresses, for analyses of files. They are not stored.
+    #[serde(default, deserialize_with = "nullable", skip_serializing)]
+    pub status: PodStatus,
+}
+
+/// What Kubernetes reports about a pod.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "Value")]
+pub struct PodStatus {
+    /// The pod's addresses. A pod that has ended has none, because another pod may use them by now.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl From<Value> for PodStatus {
+    fn from(status: Value) -> PodStatus {
+        let has_ended = matches!(status.get("phase").and_then(Value::as_str), Some("Succeeded" | "Failed"));
+        let listed = status.get("podIPs").and_then(Value::as_array).into_iter().flatten();
+        let texts = status.get("podIP").into_iter().chain(listed.filter_map(|entry| entry.get("ip")));
+        let mut addresses: Vec<IpAddr> =
+            texts.filter_map(|text| text.as_str()?.parse().ok()).filter(|_| !has_ended).collect();
+        addresses.sort_by_key(IpAddr::is_ipv6);
+        addresses.dedup_by_key(|address| address.is_ipv6());
+        PodStatus { addresses }
+    }
 }
 
 /// The one kind.

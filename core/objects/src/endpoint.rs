@@ -116,6 +116,13 @@ impl TryFrom<Written> for PublishedEndpoint {
     }
 }
 
+/// Returns the labels of a node's automatic host endpoint: those of the node, and the one that Calico's controllers add.
+pub fn automatic_host_labels(mut of_node: Labels) -> Labels {
+    let creator = ("projectcalico.org/created-by".to_owned(), "calico-kube-controllers".to_owned());
+    of_node.extend(selectable(&BTreeMap::from([creator])));
+    of_node
+}
+
 /// A container runtime's labels as policies know labels: what is none of Kubernetes' no selector can ask for.
 pub fn selectable(labels: &BTreeMap<String, String>) -> Labels {
     let label = |(key, value): (&String, &String)| {

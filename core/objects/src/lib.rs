@@ -2,6 +2,7 @@
 //!
 //! Stores keep these objects as JSON, so field names must not change. [`object`] has the table of all kinds.
 
+pub mod admin_policy;
 pub mod apiserver;
 mod bgp;
 pub mod calico;

@@ -1,6 +1,7 @@
 //! ClusterNetwork: one object that says what the network is, the same on every node.
 
 mod fast_path;
+mod metadata;
 mod preset;
 mod settings;
 mod transport;
@@ -10,15 +11,16 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{
-    AddressError, Attachment, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, ObjectName, Path, Pool,
-    PoolAccess, Port, Vni,
+    AddressError, Attachment, Cidr, Encryption, Family, Mtu, NetworkName, NotServed, Path, Pool, PoolAccess,
+    Port, Vni,
 };
 use thiserror::Error;
 
 pub use crate::bgp::{Bgp, BgpRole, BgpRouter, MAX_BGP_PEERS};
 use crate::calico::{Checked, ObjectSelector};
-use crate::meta::CommonMeta;
+use crate::written::Ignored;
 pub use fast_path::FastPath;
+pub use metadata::Metadata;
 pub use preset::Preset;
 pub use settings::Settings;
 pub use transport::Transport;
@@ -34,7 +36,7 @@ pub const MAX_EXEMPT: usize = 64;
 
 /// A ClusterNetwork as it is written: everything in `spec` is optional and overrides the preset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[serde(rename_all = "camelCase", from = "WrittenNetwork")]
 pub struct ClusterNetwork {
     /// Always [`API_VERSION`].
     pub api_version: ApiVersion,
@@ -43,8 +45,26 @@ pub struct ClusterNetwork {
     /// The object's name.
     pub metadata: Metadata,
     /// What it says.
-    #[serde(default)]
     pub spec: Spec,
+}
+
+/// A ClusterNetwork in a file, which may be the output of `kubectl get -o yaml`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct WrittenNetwork {
+    api_version: ApiVersion,
+    kind: Kind,
+    metadata: Metadata,
+    #[serde(default)]
+    spec: Spec,
+    #[serde(default, rename = "status")]
+    _status: Ignored,
+}
+
+impl From<WrittenNetwork> for ClusterNetwork {
+    fn from(WrittenNetwork { api_version, kind, metadata, spec, .. }: WrittenNetwork) -> ClusterNetwork {
+        ClusterNetwork { api_version, kind, metadata, spec }
+    }
 }
 
 /// The one API version.
@@ -60,20 +80,6 @@ pub enum ApiVersion {
 pub enum Kind {
     /// A network of the cluster.
     ClusterNetwork,
-}
-
-/// An object's metadata.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Metadata {
-    /// Its name.
-    pub name: NetworkName,
-}
-
-impl CommonMeta for Metadata {
-    fn object_name(&self) -> ObjectName {
-        ObjectName { namespace: None, name: (&self.name).into() }
-    }
 }
 
 impl Checked for ClusterNetwork {}
@@ -144,6 +150,22 @@ pub struct Spec {
     /// network records `true`; one that has no value recorded is `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<bool>,
+    /// `uplink` or `block`: whether a node connects to pods on the path `direct` from its uplink address, or from its address
+    /// in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: a new `calico` network records `uplink`; one
+    /// that has no value recorded is `block`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_source_address: Option<NodeSourceAddress>,
+}
+
+/// The source address of a node's own connections to pods on the path `direct`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeSourceAddress {
+    /// The node's address in the pod network, as on all other paths.
+    #[default]
+    Block,
+    /// The node's address on the underlay.
+    Uplink,
 }
 
 /// What a pod may send to its own node.
@@ -311,6 +333,8 @@ pub struct Network {
     pub fast_path: FastPath,
     /// Whether its pods' connections are recorded.
     pub flow_log: bool,
+    /// The source address of nodes' own connections to its pods on the path `direct`.
+    pub node_source_address: NodeSourceAddress,
 }
 
 /// What holds for one address range of a network, and not for all.
@@ -404,6 +428,7 @@ impl ClusterNetwork {
             service_mesh: spec.service_mesh.unwrap_or(false),
             fast_path: spec.fast_path.unwrap_or_default(),
             flow_log: spec.flow_log.unwrap_or_default(),
+            node_source_address: spec.node_source_address.unwrap_or_default(),
         };
         network.check()?;
         Ok(network)
@@ -420,13 +445,16 @@ impl ClusterNetwork {
         self.size_blocks(stored.as_ref());
     }
 
-    /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, and `encryption: required` for `weave`. Keeps
-    /// them when the same file is applied again. Call it only where the network is written: a stored network without these values
-    /// has older defaults.
+    /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for `calico`, and
+    /// `encryption: required` for `weave`. Keeps them when the same file is applied again. Call it only where the network is
+    /// written: a stored network without these values has older defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
         let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
         self.spec.fast_path = self.spec.fast_path.or(recorded);
         self.spec.flow_log = self.spec.flow_log.or(stored.map_or(Some(true), |stored| stored.spec.flow_log));
+        let for_calico = (self.spec.preset == Some(Preset::Calico)).then_some(NodeSourceAddress::Uplink);
+        let recorded = stored.map_or(for_calico, |stored| stored.spec.node_source_address);
+        self.spec.node_source_address = self.spec.node_source_address.or(recorded);
         let is_weave = |spec: &Spec| spec.preset == Some(Preset::Weave);
         let keeps = |stored: &ClusterNetwork| {
             is_weave(&stored.spec) && stored.spec.encryption == Some(Encryption::Required)

@@ -13,6 +13,7 @@ use tartan_model::Name;
 use thiserror::Error;
 
 use crate::calico::{Checked, Remark, refusal_in_file};
+use crate::cluster_policy::ClusterPolicySpec;
 use crate::meta::Source;
 use crate::network::NetworkError;
 
@@ -58,6 +59,30 @@ impl Object {
     /// Whether it says the same as another, wherever the two were written.
     pub fn says_the_same(&self, other: &Object) -> bool {
         self == other || self.clone().from_source(None) == other.clone().from_source(None)
+    }
+}
+
+impl PolicyObject {
+    /// Returns the rules of a ClusterNetworkPolicy or of one of its predecessors.
+    pub fn cluster_policy(&self) -> Option<&ClusterPolicySpec> {
+        match self {
+            PolicyObject::ClusterNetworkPolicy(policy) => Some(&policy.spec),
+            PolicyObject::AdminNetworkPolicy(policy) => Some(&policy.spec.0),
+            PolicyObject::BaselineAdminNetworkPolicy(policy) => Some(&policy.spec.0),
+            _ => None,
+        }
+    }
+
+    /// Returns the reason why Calico would reject this object, and `apply` does. An object that is already stored stays in force.
+    pub fn hazard(&self) -> Option<String> {
+        let mistake = match self {
+            PolicyObject::CalicoNetworkPolicy(policy) => policy.not_in_files(),
+            PolicyObject::GlobalNetworkPolicy(policy) => policy.not_in_files(),
+            PolicyObject::Profile(profile) => profile.not_in_files(),
+            PolicyObject::Tier(tier) => tier.not_in_files(),
+            _ => None,
+        };
+        mistake.map(|(_, reason)| reason)
     }
 }
 

@@ -104,6 +104,23 @@ pub fn choose(
     PathSelection { selected, retried: faulty.into_iter().map(|(_, path)| path).collect(), rejected }
 }
 
+/// Selects the path `direct` to a peer on another subnet, for a network whose routers have routes to the pods. Returns `None`
+/// if something other than the subnet rules out that path, such as NAT.
+pub fn through_routers(own: &Node, peer: &Node, pods: Family) -> Option<SelectedPath> {
+    let underlay = next_hops(pods).iter().find_map(|family| {
+        let (here, there) = own.interface_address(*family).zip(peer.interface_address(*family))?;
+        let reason = check_link(own, peer, here, there)?;
+        let underlay = Underlay { family: *family, local: here.address(), remote: there.address() };
+        matches!(reason, Reason::OtherLink { .. } | Reason::OneSided { .. }).then_some(underlay)
+    })?;
+    Some(SelectedPath { path: Path::Direct, underlay })
+}
+
+/// Returns true if two nodes are on one link, so that each can be the other's next hop for packets of a family.
+pub fn are_on_link(own: &Node, peer: &Node, pods: Family) -> bool {
+    same_link(own, peer, pods).is_ok()
+}
+
 /// The VXLAN device of a network on an underlay of this family: `tartan.<vni>` or `tart6.<vni>`.
 pub fn vxlan_device(vni: Vni, underlay: Family) -> IfName {
     let name = match underlay {

@@ -169,6 +169,8 @@ pub enum Reason {
 pub enum Carrier {
     /// The pods' packets as they are.
     Pods,
+    /// The pods' packets as they are, through routers.
+    RoutedPods,
     /// UDP datagrams to this port.
     Udp(u16),
     /// The same as IPsec encrypts them, which hides the port.
@@ -222,7 +224,7 @@ fn remedy(fault: &PathFault, carrier: &Carrier) -> String {
 impl fmt::Display for Carrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Carrier::Pods => f.pad("packets with pod addresses"),
+            Carrier::Pods | Carrier::RoutedPods => f.pad("packets with pod addresses"),
             Carrier::Udp(port) => write!(f, "UDP port {port}"),
             Carrier::Esp => f.pad("IP protocol 50 (ESP)"),
         }

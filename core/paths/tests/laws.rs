@@ -38,6 +38,7 @@ fn node(name: &str, mtu: u32, addresses: &[&str]) -> Node {
         unreachable: None,
         knows: 0,
         health: None,
+        loans: None,
     }
 }
 

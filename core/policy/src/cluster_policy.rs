@@ -12,7 +12,7 @@ use tartan_objects::cluster_policy::{
 use crate::Selector;
 use crate::form::{Action, PeerMatch, Policy, PolicyId, PortSet, Ports, Rule, Stage, Tier, Traffic};
 use crate::kubernetes::{of_namespaces, pods, pods_with, traffic};
-use crate::labels::NAMESPACE;
+use crate::labels::{BACKENDS, NAMESPACE, NODES};
 use crate::ports::WITH_PORTS;
 
 /// Returns the name of the policy's tier.
@@ -84,6 +84,10 @@ fn remote(peer: &ClusterPeer) -> Option<PeerMatch> {
         ClusterPeer::Subject(pods) => Some(pods_with(subject(pods))),
         ClusterPeer::Networks(nets) => {
             Some(PeerMatch { nets: Some(nets.clone()), pods_only: true, ..PeerMatch::default() })
+        }
+        ClusterPeer::Nodes(labels) => {
+            let selector = Selector::Is(BACKENDS.into(), NODES.into()).and(pods(labels));
+            Some(PeerMatch { selector: Some(selector), ..PeerMatch::default() })
         }
         ClusterPeer::Unknown => None,
     }

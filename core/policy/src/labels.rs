@@ -31,6 +31,9 @@ pub(crate) const BACKENDS: &str = "~backends";
 /// Value of [`BACKENDS`] for the network set that holds the pod IP pools. It cannot collide with the value for a
 /// Service.
 pub(crate) const POOLS: &str = "pools";
+/// Value of [`BACKENDS`] for the network sets that hold the addresses of nodes.
+pub(crate) const NODES: &str = "nodes";
+
 /// Prefix that escapes an endpoint's own label if its name collides with one of the reserved names above. Valid label
 /// names never contain this character.
 pub(crate) const OWN_LABEL_PREFIX: char = '=';
@@ -88,11 +91,7 @@ impl EndpointLabels<'_> {
     /// Returns true if the selector matches these labels. Sets of Service backends match only the internal selectors on
     /// [`BACKENDS`], and never a user's selector, not even `all()`.
     pub(crate) fn matches(&self, selector: &Selector) -> bool {
-        let selects_backends = match selector {
-            Selector::Is(label, _) | Selector::StartsWith(label, _) => label == BACKENDS,
-            _ => false,
-        };
-        self.backends.is_some() == selects_backends && selector.matches(self)
+        self.backends.is_some() == is_internal(selector) && selector.matches(self)
     }
 
     fn own_value(&self, name: &str) -> Option<&str> {
@@ -120,6 +119,15 @@ impl EndpointLabels<'_> {
         if let Some(backends) = self.backends {
             visit(BACKENDS, backends);
         }
+    }
+}
+
+/// Returns true if a selector requires the label [`BACKENDS`].
+fn is_internal(selector: &Selector) -> bool {
+    match selector {
+        Selector::Is(label, _) | Selector::StartsWith(label, _) => label == BACKENDS,
+        Selector::And(parts) => parts.iter().any(is_internal),
+        _ => false,
     }
 }
 

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tartan_model::{Name, ObjectName};
+use tartan_model::{Cidr, Name, ObjectName};
 use tartan_objects::label::Labels;
 use tartan_objects::object::PolicyObjectKind;
 
 use crate::Selector;
 use crate::form::NamedPort;
 use crate::index::{Index, SelectorId, Slot};
-use crate::labels::{EndpointLabels, Namespaces};
+use crate::labels::{EndpointLabels, NODES, Namespaces};
 use crate::ranges::AddressRanges;
 use crate::slab::Slab;
 
@@ -25,6 +25,8 @@ pub(crate) enum SetKey<K> {
     Backends(ObjectName, u8, Option<u16>),
     /// The addresses of a host endpoint.
     Host(K),
+    /// The addresses of the node with this name.
+    Node(String),
     /// The IP pools from which pods get their addresses.
     Pools,
 }
@@ -87,6 +89,17 @@ impl<K> Default for NetworkSets<K> {
 }
 
 impl NetworkSet {
+    /// Returns the set by which the peer `nodes` matches a node. No selector of a user matches it.
+    pub(crate) fn of_node(labels: Labels, addresses: &[IpAddr]) -> NetworkSet {
+        NetworkSet {
+            namespace: None,
+            labels: Arc::new(labels),
+            backends: Some(NODES.into()),
+            ports: Vec::new(),
+            addresses: AddressRanges::of(addresses.iter().copied().map(Cidr::host)),
+        }
+    }
+
     /// Returns the set's addresses if all of them are single addresses, or `None` if it contains a larger range.
     fn single_addresses(&self) -> Option<Vec<IpAddr>> {
         self.addresses.iter().map(|(first, last)| (first == last).then_some(first)).collect()

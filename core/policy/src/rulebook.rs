@@ -45,6 +45,8 @@ pub struct Rulebook<K> {
     services: Services,
     /// Keys of the network sets that hold the backends of Services that rules refer to.
     backends: BTreeSet<SetKey<K>>,
+    /// Keys of the network sets that hold the addresses of nodes.
+    nodes: BTreeSet<SetKey<K>>,
     /// Host endpoints as they were set, before the labels of their profiles are added.
     hosts: BTreeMap<K, Endpoint>,
     stale: Stale,
@@ -79,6 +81,7 @@ impl<K> Default for Rulebook<K> {
             network_policies: BTreeMap::new(),
             services: Services::default(),
             backends: BTreeSet::new(),
+            nodes: BTreeSet::new(),
             hosts: BTreeMap::new(),
             stale: Stale::default(),
             is_staged: false,
@@ -117,6 +120,8 @@ impl<K: Key> Rulebook<K> {
             PolicyObjectKind::CalicoNetworkPolicy
             | PolicyObjectKind::GlobalNetworkPolicy
             | PolicyObjectKind::ClusterNetworkPolicy
+            | PolicyObjectKind::AdminNetworkPolicy
+            | PolicyObjectKind::BaselineAdminNetworkPolicy
             | PolicyObjectKind::AuthorizationPolicy => {
                 stale.policies.insert(PolicyId::of(kind, name));
             }
@@ -198,6 +203,28 @@ impl<K: Key> Rulebook<K> {
             self.invalidation.extend(CacheInvalidation::Addresses(addresses));
         }
         self.engine.set_endpoint(key, endpoint)
+    }
+
+    /// Returns true if a rule has the peer `nodes`, so that [`Rulebook::set_nodes`] must be kept up to date.
+    pub fn selects_nodes(&self) -> bool {
+        self.objects().filter_map(|object| object.cluster_policy()).any(|policy| policy.selects_nodes())
+    }
+
+    /// Replaces the nodes that the peer `nodes` selects from. Each has its name, its labels and its addresses.
+    pub fn set_nodes(&mut self, nodes: Vec<(String, Labels, Vec<IpAddr>)>) -> Changes<K> {
+        let sets = nodes
+            .into_iter()
+            .map(|(name, labels, addresses)| (SetKey::Node(name), NetworkSet::of_node(labels, &addresses)));
+        let mut sets: BTreeMap<SetKey<K>, Option<NetworkSet>> =
+            sets.map(|(key, set)| (key, Some(set))).collect();
+        for gone in std::mem::replace(&mut self.nodes, sets.keys().cloned().collect()) {
+            sets.entry(gone).or_default();
+        }
+        let mut changes = Changes::none();
+        for (key, set) in sets {
+            changes.extend(self.engine.set_network_set(&key, set));
+        }
+        changes
     }
 
     /// Sets which host endpoint's policies apply at each address, as determined from the node's links. None means that
@@ -419,13 +446,10 @@ impl<K: Key> Rulebook<K> {
             }
             PolicyObject::StagedKubernetesNetworkPolicy(policy) => is_set(policy.spec.staged_action)
                 .then(|| kubernetes::policy(id, &policy.metadata.namespace, &policy.spec.policy, tier)),
-            PolicyObject::ClusterNetworkPolicy(policy) => {
-                Some(cluster_policy::policy(id, &policy.spec, tier))
-            }
             PolicyObject::AuthorizationPolicy(policy) if self.has_service_mesh && policy.is_enforced() => {
                 authorization::policy(id, &policy.spec, tier, services)
             }
-            _ => None,
+            other => Some(cluster_policy::policy(id, other.cluster_policy()?, tier)),
         }
     }
 

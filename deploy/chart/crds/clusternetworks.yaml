@@ -288,6 +288,10 @@ spec:
               flowLog:
                 description: Whether nodes record their pods' connections. A network without a value is not logged.
                 type: boolean
+              nodeSourceAddress:
+                description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
+                type: string
+                enum: [uplink, block]
               serviceMesh:
                 description: Whether policies can match HTTP requests, which pod proxies check with the agent.
                 type: boolean

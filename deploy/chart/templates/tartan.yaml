@@ -35,6 +35,10 @@ rules:
 - apiGroups: [""]
   resources: [services, endpoints]
   verbs: [get, list, watch]
+# To give Services of type LoadBalancer their addresses.
+- apiGroups: [""]
+  resources: [services/status]
+  verbs: [patch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
   verbs: [get, list, watch]
@@ -42,7 +46,7 @@ rules:
   resources: [networkpolicies]
   verbs: [get, list, watch]
 - apiGroups: [policy.networking.k8s.io]
-  resources: [clusternetworkpolicies]
+  resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies]
   verbs: [get, list, watch]
 - apiGroups: [security.istio.io]
   resources: [authorizationpolicies]
@@ -147,6 +151,35 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: tartan
+subjects:
+- kind: ServiceAccount
+  name: tartan
+  namespace: tartan-system
+---
+# Agents elect the one that assigns LoadBalancer addresses.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: tartan-election
+  namespace: tartan-system
+rules:
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  verbs: [create]
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  resourceNames: [tartan-load-balancer]
+  verbs: [get, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: tartan-election
+  namespace: tartan-system
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: tartan-election
 subjects:
 - kind: ServiceAccount
   name: tartan

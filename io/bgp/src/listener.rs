@@ -63,8 +63,8 @@ pub(crate) fn secure(socket: BorrowedFd<'_>, peer: IpAddr, config: &PeerConfig) 
     if let Some(password) = &config.password {
         sys::set_password(socket, peer, password.bytes())?;
     }
-    if config.ttl_security {
-        sys::set_min_ttl(socket, peer, TTL)?;
+    if let Some(links) = config.ttl_security {
+        sys::set_min_ttl(socket, peer, TTL - (links.get() - 1))?;
     }
     Ok(())
 }

@@ -64,7 +64,7 @@ impl Drops {
             Some("this node dropped packets without a signature: the router has no password for it")
         } else if !has_password && self.signed > before.signed {
             Some("this node dropped signed packets: a router has a password, and none is set here")
-        } else if peer.ttl_security && self.low_ttl > before.low_ttl {
+        } else if peer.ttl_security.is_some() && self.low_ttl > before.low_ttl {
             Some("this node dropped packets that passed a router, or were sent without TTL security")
         } else {
             None
@@ -107,7 +107,8 @@ mod tests {
     #[test]
     fn a_reason_fits_the_settings_of_the_peer() {
         let before = drops([5, 5, 5, 5]);
-        let reason = |now: [u64; 4], password: Option<&[u8]>, ttl_security| {
+        let reason = |now: [u64; 4], password: Option<&[u8]>, checks_ttl: bool| {
+            let ttl_security = checks_ttl.then_some(std::num::NonZeroU8::MIN);
             let password = password.and_then(Password::new);
             let peer = PeerConfig { password, ttl_security, ..PeerConfig::new(65000, 1) };
             drops(now).reason_since(&before, &peer).unwrap_or_default()

@@ -66,6 +66,7 @@ pub(crate) fn place(element: &ElementValue, link: u32) -> Option<Place> {
         | ElementValue::Masquerade(..)
         | ElementValue::NoMasquerade(..)
         | ElementValue::CrossNetwork(..)
+        | ElementValue::ServiceRange(_)
         | ElementValue::HostPort { .. }
         | ElementValue::Itself(_)
         | ElementValue::ExtraSource(..)

@@ -220,6 +220,24 @@ impl KubeClient {
         }
     }
 
+    /// Replaces an object. Returns false if it is gone, or no longer has the `resourceVersion` of the new one.
+    ///
+    /// # Errors
+    /// [`KubeError`].
+    pub fn replace(
+        &self,
+        resource: &Resource,
+        name: &str,
+        object: &impl Serialize,
+    ) -> Result<bool, KubeError> {
+        let path = format!("{}?fieldManager={WRITER}", object_path(resource, name));
+        match self.change(Method::PUT, &path, "application/json", object) {
+            Ok(()) => Ok(true),
+            Err(error) if is_answer(&error, 404) || is_answer(&error, 409) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Deletes an object; returns false if there is none. With a uid another object of the same name stays.
     ///
     /// # Errors

@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(created("{}", &[]), json!({"preset": "flannel", "fastPath": "auto", "flowLog": true}));
         assert_eq!(created("{preset: weave}", &[])["encryption"], "required");
         let pools = json!([{"cidr": "10.42.0.0/16", "blockSize": 26}]);
-        let expected = json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "pools": pools});
+        let expected = json!({"preset": "calico", "egressToNode": "policy", "fastPath": "auto", "flowLog": true, "nodeSourceAddress": "uplink", "pools": pools});
         assert_eq!(created("{preset: calico}", &["10.42.0.0/16".parse().unwrap()]), expected);
         fs::write(&file, "apiVersion: v1\nkind: Namespace\nmetadata: {name: x}\n").unwrap();
         assert!(read(&file).unwrap_err().to_string().contains("no ClusterNetwork"));

@@ -27,6 +27,9 @@ fn sections_about(kind: &str) -> Vec<&str> {
         "StagedKubernetesNetworkPolicy" => vec!["NetworkPolicy", "Staged policies"],
         "Profile" => vec![kind, CALICO],
         "ClusterNetworkPolicy" => vec![kind, "NetworkPolicy"],
+        "AdminNetworkPolicy" | "BaselineAdminNetworkPolicy" => {
+            vec!["AdminNetworkPolicy and BaselineAdminNetworkPolicy", "ClusterNetworkPolicy", "NetworkPolicy"]
+        }
         "NetworkSet" | "GlobalNetworkSet" => vec!["NetworkSet and GlobalNetworkSet"],
         "FelixConfiguration" | "KubeControllersConfiguration" => {
             vec!["FelixConfiguration and KubeControllersConfiguration"]

@@ -157,6 +157,7 @@ fn what_a_node_publishes_is_defined() {
         unreachable: Some(vec!["fedcba9876543210fedcba9876543210".parse().unwrap()]),
         knows: KNOWN_KINDS,
         health: None,
+        loans: None,
     };
     let block = AddressBlockSpec {
         network: "default".parse().unwrap(),

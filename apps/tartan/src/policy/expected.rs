@@ -12,6 +12,8 @@ use tartan_objects::object;
 
 use crate::args::icmp;
 use crate::files::{self, BadInput};
+use crate::output::say;
+use tartan_policy::analysis::OfflineCluster;
 
 /// A connection, with what should become of it.
 pub(crate) struct Expected {
@@ -120,6 +122,21 @@ impl Written {
             http,
         })
     }
+}
+
+/// Warns if a verdict depends on the address of a pod that the files do not give.
+pub(super) fn warn_of_unknown_addresses(cases: &[Expected], site: &OfflineCluster) {
+    let mut uncertain =
+        cases.iter().filter_map(|case| Some((&case.place, site.unknown_address(&case.asked)?)));
+    let Some((place, pod)) = uncertain.next() else { return };
+    let more = match uncertain.count() {
+        0 => String::new(),
+        more => format!(" ({more} more cases are affected)"),
+    };
+    say(format_args!(
+        "warning: {place}: the verdict depends on the address of {pod}, which is unknown{more}; add status.podIPs to the Pod, as \
+         in the output of kubectl get pods -o yaml"
+    ));
 }
 
 fn text(error: impl ToString) -> String {

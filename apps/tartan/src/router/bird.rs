@@ -2,7 +2,7 @@
 
 use tartan_model::Family;
 
-use super::{Group, MAX_PREFIXES, PASSWORD, Router};
+use super::{Group, MAX_PREFIXES, MULTIHOP, PASSWORD, Router};
 
 /// Times without which BIRD refuses a node for a minute after a failure.
 const TIMES: &str = "error wait time 1, 3; connect retry time 3;";
@@ -37,12 +37,16 @@ pub(super) fn text(router: &Router) -> String {
 
 fn settings(router: &Router, Group { terms, .. }: &Group) -> String {
     // Without `direct` BIRD takes nodes of its own AS to be several hops away.
-    let mut text = format!("  local {} as {}; direct;\n  {TIMES}\n", terms.router, router.asn);
+    let (comment, distance) = match terms.is_multihop {
+        true => (format!("  # {MULTIHOP}\n"), format!("multihop {}", terms.ttl_security.unwrap_or(64))),
+        false => (String::new(), "direct".into()),
+    };
+    let mut text = format!("{comment}  local {} as {}; {distance};\n  {TIMES}\n", terms.router, router.asn);
     if let Some(file) = terms.password_file() {
         text +=
             &format!("  # Nodes read the password from {}.\n  password \"{PASSWORD}\";\n", file.display());
     }
-    if terms.ttl_security {
+    if terms.ttl_security.is_some() {
         text += "  ttl security on;\n";
     }
     if terms.bfd {

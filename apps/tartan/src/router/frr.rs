@@ -2,7 +2,7 @@
 
 use tartan_model::{Cidr, Family};
 
-use super::{Group, MAX_PREFIXES, PASSWORD, Router};
+use super::{Group, MAX_PREFIXES, MULTIHOP, PASSWORD, Router};
 
 /// With FRR's own interval of 300 ms, nodes would notice a failure after nearly a second.
 const BFD: &str = "bfd\n profile tartan\n  transmit-interval 200\n  receive-interval 200\n exit\nexit\n";
@@ -62,8 +62,10 @@ fn neighbors(group: &str, Group { terms, nodes }: &Group) -> String {
     if terms.password.is_some() {
         set(&format!("password {PASSWORD}"));
     }
-    if terms.ttl_security {
-        set("ttl-security hops 1");
+    match terms.ttl_security {
+        Some(hops) => set(&format!("ttl-security hops {hops}")),
+        None if terms.is_multihop && terms.node_as != terms.router_as => set("ebgp-multihop 64"),
+        None => {}
     }
     if terms.bfd {
         set("bfd profile tartan");
@@ -71,6 +73,9 @@ fn neighbors(group: &str, Group { terms, nodes }: &Group) -> String {
     }
     if terms.ipv4_by_ipv6 {
         set("capability extended-nexthop");
+    }
+    if terms.is_multihop {
+        text = format!(" ! {MULTIHOP}\n{text}");
     }
     if let Some(file) = terms.password_file() {
         text = format!(" ! Replace {PASSWORD}: nodes read it from {}.\n{text}", file.display());

@@ -2,7 +2,7 @@
 
 use tartan_model::Order;
 use tartan_objects::calico::{CalicoPolicySpec, FailsafePort, ObjectSelector, StagedAction};
-use tartan_objects::cluster_policy::{ClusterSubject, ClusterTier};
+use tartan_objects::cluster_policy::{ClusterPolicySpec, ClusterSubject, ClusterTier};
 use tartan_objects::istio::AuthorizationSpec;
 use tartan_objects::object::{Object, PolicyObject, PolicyObjectKind};
 use tartan_objects::policy::{Direction, Ports};
@@ -41,7 +41,11 @@ fn columns(kind: PolicyObjectKind) -> &'static [&'static str] {
         PolicyObjectKind::NetworkSet | PolicyObjectKind::GlobalNetworkSet => &["LABELS", "RANGES"],
         PolicyObjectKind::HostEndpoint => &["NODE", "INTERFACE", "ADDRESSES", "LABELS", "PROFILES"],
         PolicyObjectKind::Profile => &["LABELS TO APPLY", "INGRESS", "EGRESS"],
-        PolicyObjectKind::ClusterNetworkPolicy => &["TIER", "PRIORITY", "SUBJECT", "INGRESS", "EGRESS"],
+        PolicyObjectKind::ClusterNetworkPolicy
+        | PolicyObjectKind::AdminNetworkPolicy
+        | PolicyObjectKind::BaselineAdminNetworkPolicy => {
+            &["TIER", "PRIORITY", "SUBJECT", "INGRESS", "EGRESS"]
+        }
         PolicyObjectKind::Service => &["SELECTOR", "TARGET PORTS"],
         PolicyObjectKind::FelixConfiguration => &["FAILSAFE INBOUND", "FAILSAFE OUTBOUND"],
         PolicyObjectKind::KubeControllersConfiguration => &["HOST ENDPOINTS"],
@@ -82,20 +86,9 @@ fn cells(object: &PolicyObject) -> Vec<String> {
             rules(true, it.spec.ingress.len()),
             rules(true, it.spec.egress.len()),
         ],
-        PolicyObject::ClusterNetworkPolicy(it) => {
-            let tier = match it.spec.tier {
-                ClusterTier::Admin => "Admin",
-                ClusterTier::Baseline => "Baseline",
-            };
-            let has = |count: usize| rules(count > 0, count);
-            vec![
-                tier.into(),
-                it.spec.priority.to_string(),
-                subject(&it.spec.subject),
-                has(it.spec.ingress.len()),
-                has(it.spec.egress.len()),
-            ]
-        }
+        PolicyObject::ClusterNetworkPolicy(it) => cluster_policy(&it.spec),
+        PolicyObject::AdminNetworkPolicy(it) => cluster_policy(&it.spec.0),
+        PolicyObject::BaselineAdminNetworkPolicy(it) => cluster_policy(&it.spec.0),
         PolicyObject::Service(it) => {
             let selects = it.spec.selector.iter().map(|(key, value)| format!("{key}={value}"));
             let port = |port: &ServicePort| match &port.target {
@@ -121,6 +114,21 @@ fn cells(object: &PolicyObject) -> Vec<String> {
             vec![format!("{action:?}"), about, rules(true, all.len())]
         }
     }
+}
+
+fn cluster_policy(spec: &ClusterPolicySpec) -> Vec<String> {
+    let tier = match spec.tier {
+        ClusterTier::Admin => "Admin",
+        ClusterTier::Baseline => "Baseline",
+    };
+    let has = |count: usize| rules(count > 0, count);
+    vec![
+        tier.into(),
+        spec.priority.to_string(),
+        subject(&spec.subject),
+        has(spec.ingress.len()),
+        has(spec.egress.len()),
+    ]
 }
 
 fn policy(spec: &CalicoPolicySpec) -> Vec<String> {

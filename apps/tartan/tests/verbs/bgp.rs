@@ -242,7 +242,6 @@ fn a_router_without_sessions_has_a_reason() {
             json!({"peerIP": "192.0.2.254", "asNumber": 65000, "node": "n77"}),
             "none matches `node: n77` of BGPPeer r9",
         ),
-        (json!({"peerIP": "198.51.100.1", "asNumber": 65000}), "not on the uplink subnet of any node"),
     ] {
         let refusal = refusal(&[], peer);
         assert!(refusal.contains(reason), "{refusal}");

@@ -117,7 +117,14 @@ fn nat_as_cause(world: &World, peer: &NodeId) -> Option<String> {
 pub(super) fn cause_of_silence(path: Path, carrier: Option<Carrier>, host_answers: Option<bool>) -> String {
     let blocked = carrier.map_or_else(
         || "a firewall blocks the path".into(),
-        |carrier| format!("a firewall blocks {carrier}"),
+        |carrier| match carrier {
+            Carrier::RoutedPods => {
+                "a router between the nodes has no route to the pods; have the routers peer with the nodes \
+                 by BGP, or add vxlan to the paths"
+                    .into()
+            }
+            carrier => format!("a firewall blocks {carrier}"),
+        },
     );
     let agent = if path.is_by_agents() { ", or its agent is down" } else { "" };
     match host_answers {

@@ -40,6 +40,8 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
     let mut found: BTreeMap<Option<RouteMatch>, (&Node, Cidr, BTreeSet<Cidr>)> = BTreeMap::new();
     let pods = world.workloads.remote_endpoints(&world.networks, &world.ipam).flat_map(|pod| pod.addresses);
     let pods: BTreeSet<IpAddr> = pods.take(MAX_PODS).collect();
+    let borrowed = world.ipam.blocks().filter(|(_, block, _)| block.size() == 1);
+    let borrowed: BTreeSet<IpAddr> = borrowed.map(|(_, block, _)| block.first()).collect();
     for peer in world.peers.iter().take(MAX_PEERS) {
         let owner = RowOwner::Scope(Scope::Peer(peer.id));
         if !rows.out_of_sync(&owner).is_empty() {
@@ -53,6 +55,8 @@ pub(super) fn find(kernel: &mut impl NodeKernel, world: &World, rows: &Reconcile
         for block in routed.iter().chain(expected.keys()).collect::<BTreeSet<_>>() {
             let in_block =
                 pods.range(block.first()..=block.last()).copied().filter(|_| routed.contains(block));
+            // A borrowed address has a route of its own.
+            let in_block = in_block.filter(|pod| block.size() == 1 || !borrowed.contains(pod));
             for address in std::iter::once(block.first()).chain(in_block) {
                 let taken = kernel.route_to(address);
                 let link = taken.as_ref().and_then(|taken| taken.link.as_ref());

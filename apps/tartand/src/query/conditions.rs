@@ -301,9 +301,19 @@ impl View<'_> {
         Some(Report::new("BgpSessionDown", message).counting(missing.len()))
     }
 
+    /// Returns true if a peer answers probes at its address in every network and family.
+    pub(super) fn answers(&self, node: &NodeId) -> bool {
+        matches!(self.prober.engine().health(node), Health::Works | Health::LargeLost)
+    }
+
+    /// Returns true if packets reach a peer's pods: by learned routes, or by the default route through routers that know them.
+    pub(super) fn has_route_to(&self, node: &NodeId) -> bool {
+        self.answers(node) || self.routing.reaches(self.state.world(), node)
+    }
+
     /// Why a node does not answer, if BGP has not brought the routes to its pods.
     pub(super) fn missing_route(&self, node: &NodeId) -> Option<&'static str> {
-        let is_routed = self.routing.reaches(self.state.world(), node);
+        let is_routed = self.has_route_to(node);
         (!is_routed)
             .then_some("no BGP route to its pods has been learned; for details, run: tartan bgp peers")
     }
@@ -329,7 +339,7 @@ impl View<'_> {
     /// Returns the conditions that make this node degraded: its pods work, but not with every peer or not on the best path.
     pub(super) fn troubles(&self) -> Vec<Report> {
         let world = self.state.world();
-        let is_reached = |node: &NodeId| self.routing.reaches(world, node);
+        let is_reached = |node: &NodeId| self.has_route_to(node);
         let engine = self.prober.engine();
         let mut ill = engine.ill();
         // These have a condition for all of them.
@@ -403,7 +413,7 @@ impl View<'_> {
         let mut reports: Vec<Report> = self.passed_over_uplink().into_iter().collect();
         reports.extend(self.denial_log_failure());
         reports.extend(self.bypassed_filters(&self.routing.report_peers(world)).iter().map(Report::of));
-        let of_bgp = query::bgp_warnings(world, |node| self.routing.reaches(world, node));
+        let of_bgp = query::bgp_warnings(world, |node| self.has_route_to(node));
         reports.extend(of_bgp.iter().filter(|it| !matches!(it, Condition::NoSession { .. })).map(Report::of));
         let is_reason = |condition: &Condition| {
             matches!(condition, Condition::OutsidePools { cut_off: Some(_), .. })
@@ -603,7 +613,7 @@ impl View<'_> {
     fn silence(&self, who: &str, node: &NodeId) -> String {
         if let Some(no_route) = self.missing_route(node) {
             let world = self.state.world();
-            let no_session = query::missing_sessions(world, |node| self.routing.reaches(world, node));
+            let no_session = query::missing_sessions(world, |node| self.has_route_to(node));
             let no_session = no_session.filter(|(nodes, _)| nodes.contains(node));
             let reason = no_session.map_or_else(|| no_route.into(), |(_, condition)| condition.to_string());
             return format!("no other node answers ({who}): {reason}");
@@ -651,6 +661,8 @@ fn is_about_objects(condition: &Condition) -> bool {
             | "AuthorizerNameTaken"
             | "ProfileMissing"
             | "PolicyRuleNotUnderstood"
+            | "BgpGatewayOffLink"
+            | "ObjectInvalid"
             | "NodesLackKinds"
             | "NodesLackProtections"
     )

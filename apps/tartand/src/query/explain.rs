@@ -170,6 +170,10 @@ impl RoutingState for View<'_> {
         Some(self.cause_of_silence(node).unwrap_or_else(error))
     }
 
+    fn is_routed(&self, node: &NodeId) -> bool {
+        self.answers(node)
+    }
+
     fn missing_router(&self) -> Option<IpAddr> {
         let world = self.state.world();
         let mut nodes = BTreeSet::new();

@@ -90,7 +90,7 @@ impl View<'_> {
     /// Whether a path leads to a peer's pods, and all of it is in the kernel.
     fn is_reached(&self, id: &NodeId) -> bool {
         let scope = Scope::Peer(*id);
-        let is_known = self.prober.has_path(id) && self.routing.reaches(self.state.world(), id);
+        let is_known = self.prober.has_path(id) && self.has_route_to(id);
         is_known && self.state.conditions_of(&scope).is_empty() && self.is_in_sync(&scope)
     }
 }

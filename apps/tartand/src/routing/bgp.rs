@@ -14,6 +14,7 @@ use tartan_rib::{Rib, Source, Update};
 use tracing::{info, warn};
 
 use crate::routing::links::{Link, Place, Running, Table, adapt, position_of, source};
+use crate::routing::next_hops::Resolver;
 use crate::routing::passwords::Passwords;
 use crate::routing::paths::{LinkPaths, MAX_PATHS, PathsQuery};
 use crate::routing::{RouteSink, ServerEvent};
@@ -340,7 +341,12 @@ impl BgpSpeaker {
     }
 
     /// Asks the speaker for the paths to all prefixes, or to those within a range; None if no server runs.
-    pub(super) fn ask_paths(&self, world: &World, range: Option<Cidr>) -> Option<PathsQuery> {
+    pub(super) fn ask_paths(
+        &self,
+        world: &World,
+        range: Option<Cidr>,
+        resolver: Resolver,
+    ) -> Option<PathsQuery> {
         let links = self.running().map(|(place, running)| LinkPaths {
             paths: running.server.ask_paths(range, MAX_PATHS + 1),
             link: place.link.clone(),
@@ -349,6 +355,7 @@ impl BgpSpeaker {
         let links: Vec<LinkPaths> = links.collect();
         (!links.is_empty()).then(|| PathsQuery {
             links,
+            resolver,
             peers: self.peers.clone(),
             facts: query::learned_route_context(world),
             names: names(world).into_iter().map(|(address, name)| (address, name.clone())).collect(),

@@ -145,13 +145,14 @@ impl Table {
         Table { link: place.link.clone(), networks: place.networks.clone(), peers }
     }
 
-    /// Turns the route to a prefix into updates, one for each peer that announces it. Next hops that are not on the link are left
-    /// out.
+    /// Turns the route to a prefix into updates, one for each peer that announces it. A peer on the link must name a next hop on
+    /// the link. The next hops of other peers are resolved later.
     pub(super) fn take(&mut self, prefix: Cidr, route: &LearnedRoute) -> Vec<Update> {
         let mut used: BTreeMap<IpAddr, Vec<NextHop>> = BTreeMap::new();
         for (peer, router) in &route.next_hops {
             // The network that the router itself is in is reached without it.
-            if is_on_link(*router, &self.networks) && !prefix.contains(*router) {
+            let is_multi_hop = !is_on_link(*peer, &self.networks);
+            if (is_multi_hop || is_on_link(*router, &self.networks)) && !prefix.contains(*router) {
                 used.entry(*peer).or_default().push(NextHop::new(*router, self.link.clone()));
             }
         }
@@ -236,10 +237,10 @@ mod tests {
     fn only_routers_on_the_link_are_used() {
         let (mut table, prefix) = (table(), "10.1.0.0/24".parse().unwrap());
         let [near, far] = [[198, 51, 100, 7], [192, 0, 2, 7]].map(IpAddr::from);
-        let updates = table.take(prefix, &by(&[(near, near), (far, far)]));
+        let updates = table.take(prefix, &by(&[(near, near), (near, far)]));
         let [Update::Announce(from, to, _)] = updates.as_slice() else { panic!("{updates:?}") };
         assert_eq!((*from, *to), (source(near), prefix));
-        let updates = table.take(prefix, &by(&[(far, far)]));
+        let updates = table.take(prefix, &by(&[(near, far)]));
         assert_eq!(updates, [Update::Withdraw(source(near), prefix)]);
         assert!(table.take(prefix, &LearnedRoute::default()).is_empty());
         let own = "198.51.100.0/24".parse().unwrap();

@@ -2,6 +2,7 @@
 
 mod bgp;
 mod links;
+mod next_hops;
 mod passwords;
 mod paths;
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tartan_api::verb::{BgpPeerRow, RouteRow};
-use tartan_dataplane::{Route, Row};
+use tartan_dataplane::{NextHops, Route, Row};
 use tartan_decide::query::report_route;
 use tartan_decide::{LearnedRouteContext, Scope, World, is_learned, query};
 use tartan_model::{Cidr, NodeId};
@@ -22,6 +23,7 @@ use tracing::{debug, warn};
 
 use crate::kernel::{KernelSync, KernelView, NodeKernel, RowOwner};
 use bgp::{BgpSpeaker, Changes, PeerReports};
+use next_hops::Resolver;
 use paths::PathsQuery;
 
 /// What routing protocols report.
@@ -52,6 +54,7 @@ pub(crate) struct Routing {
     /// Prefixes of which the kernel has to be told again.
     changed: Vec<Cidr>,
     facts: LearnedRouteContext,
+    resolver: Resolver,
     speaker: BgpSpeaker,
     /// What an earlier agent has left in the kernel is known.
     is_restored: bool,
@@ -69,6 +72,7 @@ impl Routing {
             kept: BTreeMap::new(),
             changed: Vec::new(),
             facts: LearnedRouteContext::default(),
+            resolver: Resolver::default(),
             speaker: BgpSpeaker::new(sink),
             is_restored: false,
             is_ready: false,
@@ -137,6 +141,7 @@ impl Routing {
         // Without an uplink the routes of before stay: it may come late.
         self.is_ready = self.is_restored && world.local.in_sync() && world.local.uplink().is_some();
         if self.is_ready && self.speaker.is_due(is_leaving, now) {
+            self.resolver.set_links(world);
             self.set_facts(query::learned_route_context(world));
             let was_wanted = self.speaker.is_wanted();
             let is_restarted = self.was_forwarding || self.rib.routes().next().is_some();
@@ -154,16 +159,42 @@ impl Routing {
         }
         let mut changed = mem::take(&mut self.changed);
         changed.extend(self.rib.take_changes());
+        self.resolve_next_hops(&mut changed, kernel, now);
         for prefix in changed {
             let route = match self.rib.route(&prefix) {
                 Some(best) => {
                     self.kept.remove(&prefix);
-                    Some(self.route(&prefix, best))
+                    self.route(&prefix, best)
                 }
                 None => self.kept.get(&prefix).cloned(),
             };
             let route = route.filter(|_| !self.facts.bypasses_encryption(&prefix));
             kernel.set_rows(RowOwner::Rib(prefix), route.map(Row::Route).into_iter().collect());
+        }
+    }
+
+    /// Finds the gateways for the changed routes. When all gateways are due to be looked up, adds the routes that this changes.
+    fn resolve_next_hops<K: NodeKernel>(
+        &mut self,
+        changed: &mut Vec<Cidr>,
+        kernel: &mut KernelSync<K>,
+        now: Instant,
+    ) {
+        let Routing { rib, resolver, facts, .. } = self;
+        let remote = |resolver: &Resolver, prefix: &Cidr| -> Vec<IpAddr> {
+            let best = rib.route(prefix).filter(|_| !facts.is_tunnelled(prefix));
+            best.into_iter().flat_map(|best| resolver.remote(&best.next_hops)).collect()
+        };
+        let route_to = |address| kernel.kernel().route_to(address);
+        if resolver.deadline().is_some_and(|at| at <= now) {
+            let prefixes = || rib.routes().map(|(prefix, _)| prefix);
+            let wanted = prefixes().flat_map(|prefix| remote(resolver, prefix)).collect();
+            if resolver.refresh(wanted, route_to, now) {
+                changed.extend(prefixes().filter(|prefix| !remote(resolver, prefix).is_empty()));
+            }
+        } else {
+            let wanted = changed.iter().flat_map(|prefix| remote(resolver, prefix)).collect();
+            resolver.add(wanted, route_to, now);
         }
     }
 
@@ -188,7 +219,7 @@ impl Routing {
         let is_of_them = |best: &BestRoute| best.sources.iter().any(|source| sources.contains(source));
         let routes = self.rib.routes().filter(|(_, best)| is_of_them(best));
         let routes: Vec<(Cidr, Route)> =
-            routes.map(|(prefix, best)| (*prefix, self.route(prefix, best))).collect();
+            routes.filter_map(|(prefix, best)| Some((*prefix, self.route(prefix, best)?))).collect();
         self.kept.extend(routes);
     }
 
@@ -200,7 +231,7 @@ impl Routing {
     /// When a protocol has to be looked after.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         // While protocols cannot run, only an event changes that.
-        self.speaker.deadline().filter(|_| self.is_ready)
+        self.speaker.deadline().filter(|_| self.is_ready).into_iter().chain(self.resolver.deadline()).min()
     }
 
     /// The routes that there would be if this were the cluster's state, as rows of the kernel, and why peers would not be spoken
@@ -231,7 +262,8 @@ impl Routing {
             }
         }
         for (prefix, best) in rib.routes() {
-            routes.insert(*prefix, facts.route(*prefix, best.next_hops.clone()));
+            let next_hops = self.resolver.resolve(&best.next_hops, !facts.is_tunnelled(prefix));
+            routes.extend(next_hops.map(|next_hops| (*prefix, facts.route(*prefix, next_hops))));
         }
         routes.retain(|prefix, _| !facts.bypasses_encryption(prefix));
         (routes.into_values().map(Row::Route).collect(), obstacles)
@@ -240,8 +272,7 @@ impl Routing {
     /// The routes as `tartan routes` shows them.
     pub(crate) fn report(&self, kernel: &KernelView) -> impl Iterator<Item = RouteRow> {
         let used = self.rib.routes().filter(|(prefix, _)| !self.facts.bypasses_encryption(prefix));
-        used.map(|(prefix, best)| {
-            let route = self.route(prefix, best);
+        used.filter_map(|(prefix, best)| self.route(prefix, best)).map(|route| {
             let is_installed = kernel.has(&Row::Route(route.clone()));
             self.report_learned(&route, is_installed)
         })
@@ -267,7 +298,8 @@ impl Routing {
     /// `tartan bgp peers`.
     pub(crate) fn report_peers(&self, world: &World) -> Vec<BgpPeerRow> {
         let mut accepted: HashMap<Source, usize> = HashMap::new();
-        for source in self.rib.routes().flat_map(|(_, best)| &best.sources) {
+        let used = self.rib.routes().filter(|(prefix, best)| self.next_hops(prefix, best).is_some());
+        for source in used.flat_map(|(_, best)| &best.sources) {
             *accepted.entry(*source).or_default() += 1;
         }
         self.speaker.report(world, &accepted)
@@ -285,7 +317,7 @@ impl Routing {
 
     /// Asks for the paths that BGP peers announce, of all prefixes or of those within a range; None if this node speaks no BGP.
     pub(crate) fn ask_paths(&self, world: &World, range: Option<Cidr>) -> Option<PathsQuery> {
-        self.speaker.ask_paths(world, range)
+        self.speaker.ask_paths(world, range, self.resolver.clone())
     }
 
     /// Why this node does not speak BGP, if it should.
@@ -305,17 +337,24 @@ impl Routing {
 
     /// Whether routes lead to all blocks of a node that are told by BGP.
     pub(crate) fn reaches(&self, world: &World, node: &NodeId) -> bool {
-        let has_route = |block: &Cidr| self.rib.route(block).is_some() || self.kept.contains_key(block);
+        let has_route = |block: &Cidr| {
+            self.rib.route(block).is_some_and(|best| self.next_hops(block, best).is_some())
+                || self.kept.contains_key(block)
+        };
         query::bgp_blocks_of(world, node).iter().all(|(block, _)| has_route(block))
     }
 
-    fn route(&self, prefix: &Cidr, best: &BestRoute) -> Route {
-        self.facts.route(*prefix, best.next_hops.clone())
+    fn next_hops(&self, prefix: &Cidr, best: &BestRoute) -> Option<NextHops> {
+        self.resolver.resolve(&best.next_hops, !self.facts.is_tunnelled(prefix))
+    }
+
+    fn route(&self, prefix: &Cidr, best: &BestRoute) -> Option<Route> {
+        Some(self.facts.route(*prefix, self.next_hops(prefix, best)?))
     }
 }
 
 /// The routes to the blocks of other nodes that follow from what these publish.
 fn direct_routes(world: &World, facts: &LearnedRouteContext) -> Vec<(Cidr, Route)> {
     let blocks = world.peers.iter().flat_map(|peer| query::bgp_blocks_of(world, &peer.id));
-    blocks.map(|(prefix, next_hop)| (prefix, facts.route(prefix, next_hop.into()))).collect()
+    blocks.filter_map(|(prefix, next_hop)| Some((prefix, facts.route(prefix, next_hop?.into())))).collect()
 }

@@ -13,6 +13,7 @@ use tartan_model::{Cidr, IfName, NodeName};
 
 use crate::reply::failure;
 use crate::routing::links::{candidate, is_on_link, source};
+use crate::routing::next_hops::Resolver;
 
 /// The most paths of one answer: with more it would not fit into a message of the agent's socket.
 pub(super) const MAX_PATHS: usize = 50_000;
@@ -25,6 +26,8 @@ pub(crate) struct PathsQuery {
     pub(super) peers: BTreeMap<IpAddr, BgpPeer>,
     /// Tells which routes would bypass the encryption.
     pub(super) facts: LearnedRouteContext,
+    /// The gateways of the next hops that are not on a link.
+    pub(super) resolver: Resolver,
     /// The names of the other nodes.
     pub(super) names: HashMap<IpAddr, NodeName>,
 }
@@ -95,7 +98,14 @@ impl PathsQuery {
     fn refusal(&self, on: &LinkPaths, path: &PathReport) -> Option<String> {
         let PathReport { prefix, peer, next_hop, attributes, .. } = path;
         if !is_on_link(*next_hop, &on.networks) {
-            return Some(format!("next hop {next_hop} is not on this node's link {}", on.link));
+            if is_on_link(*peer, &on.networks) || self.facts.is_tunnelled(prefix) {
+                return Some(format!("next hop {next_hop} is not on this node's link {}", on.link));
+            }
+            if prefix.length() > 0 && !prefix.contains(*next_hop) && !self.resolver.reaches(*next_hop) {
+                return Some(format!(
+                    "this node has no route to next hop {next_hop}; set reachableBy in the BGPPeer"
+                ));
+            }
         }
         if self.facts.bypasses_encryption(prefix) {
             return Some("the route would let traffic between pods bypass encryption".into());
@@ -154,6 +164,7 @@ mod tests {
             links: links.into_iter().map(link).collect(),
             peers: BTreeMap::from([(PEER.parse().unwrap(), peer)]),
             facts: LearnedRouteContext::default(),
+            resolver: Resolver::default(),
             names: HashMap::new(),
         };
         query.rows()

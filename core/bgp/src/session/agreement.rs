@@ -17,6 +17,9 @@ use crate::{Asn, Moment};
 /// How long a connection waits for the peer's OPEN on one that would win.
 const YIELD_TIME: Duration = Duration::from_secs(1);
 
+/// The OPEN error "Unsupported Capability" (RFC 5492, section 5), which this side sends only for address families.
+const NO_COMMON_FAMILY: u8 = 7;
+
 impl SessionConfig {
     /// The role of this side. Within an AS there are none.
     pub(super) fn role(&self) -> Option<Role> {
@@ -38,7 +41,7 @@ impl Session {
             return Err(wrong(3));
         }
         if peer.capabilities.spoken().is_disjoint(&self.config.families) {
-            return Err(wrong(7));
+            return Err(wrong(NO_COMMON_FAMILY));
         }
         // A peer need not say its role.
         let role = self.config.role().map(|role| BTreeSet::from([role.counterpart() as u8]));
@@ -151,6 +154,9 @@ impl Session {
                 format!("the peer is AS {asn}, but AS {expected} is configured for it")
             }
             (Notification::OPEN, Notification::WRONG_ROLE, _) => format!("{reason}; {}", self.wanted_role()),
+            (Notification::OPEN, NO_COMMON_FAMILY, _) => {
+                format!("{reason}; enable IPv4 or IPv6 unicast for this session on the peer")
+            }
             _ => reason.to_string(),
         }
     }

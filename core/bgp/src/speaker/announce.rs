@@ -101,6 +101,9 @@ impl Speaker {
         if action != Action::Accept {
             return None;
         }
+        if !is_internal {
+            attributes.as_path.retain(|segment| !segment.is_confederation());
+        }
         for operation in operations {
             operation.apply(&mut attributes);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU8;
 
 use tartan_model::Family;
 
@@ -47,8 +48,10 @@ pub struct PeerConfig {
     pub max_prefixes: usize,
     /// The password with which both sides sign their packets.
     pub password: Option<Password>,
-    /// Its packets are dropped if a router has passed them on (RFC 5082).
-    pub ttl_security: bool,
+    /// Its packets are dropped if they have crossed more links than this (RFC 5082).
+    pub ttl_security: Option<NonZeroU8>,
+    /// How often the speaker's own AS may be in the AS path of its routes before they count as loops.
+    pub allowed_own_as: usize,
     /// Which routes it gets.
     pub advertise: Export,
     /// The speaker is its route reflector (RFC 4456). Internal peers that are no clients need [`Export::All`], too, to get the
@@ -94,7 +97,8 @@ impl PeerConfig {
             restart_time: None,
             max_prefixes,
             password: None,
-            ttl_security: false,
+            ttl_security: None,
+            allowed_own_as: 0,
             advertise: Export::Own,
             is_client: false,
             next_hop: NextHopMode::Auto,
@@ -115,6 +119,7 @@ impl PeerConfig {
             max_prefixes: _,
             password,
             ttl_security,
+            allowed_own_as,
             advertise: _,
             is_client: _,
             next_hop: _,
@@ -127,5 +132,6 @@ impl PeerConfig {
             && *families == other.families
             && *password == other.password
             && *ttl_security == other.ttl_security
+            && *allowed_own_as == other.allowed_own_as
     }
 }

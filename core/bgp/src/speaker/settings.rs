@@ -12,8 +12,8 @@ use crate::notification::Cease;
 use crate::path::PeerId;
 
 impl Speaker {
-    /// Replaces the peers, of which there can be 65,535. A session begins again if its AS number, role, families, password or
-    /// TTL security changed, or who connects. Routes stay meanwhile. Other settings apply at once, but for the restart time,
+    /// Replaces the peers, of which there can be 65,535. A session begins again if its AS number, role, families, password, loop
+    /// detection or TTL security changed, or who connects. Routes stay meanwhile. Other settings apply at once, but for the restart time,
     /// which counts from the next session on.
     pub fn set_peers(&mut self, peers: &BTreeMap<IpAddr, PeerConfig>, now: Moment) {
         let ended = |(address, peer): (&IpAddr, &Peer)| {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tartan_model::{Cidr, Family, InterfaceAddress, NetworkName, NodeId};
 use tartan_objects::network::Network;
 
-use super::{address_scopes, has_other_network, invalidate_local_hosts};
+use super::{address_scopes, cluster, has_other_network, invalidate_local_hosts};
 use crate::ipam::request;
 use crate::ipam::request::{Candidates, has_pool};
 use crate::ipam::state::AllocationInputs;
@@ -59,6 +59,7 @@ pub(super) fn set_owner(
         scopes.extend(world.scopes());
     }
     Effects { dirty: scopes, records: record.into_iter().collect() }
+        .and(cluster::block_changed(world, &block))
 }
 
 pub(super) fn end_cooldown(world: &mut World, released: AddressInBlock) -> Effects {

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tartan_model::{KNOWN_KINDS, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
+use tartan_model::{Cidr, KNOWN_KINDS, Mac, NetworkName, NoUplink, Node, NodeId, Path, RouterLink, Uplink};
+use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_paths::PathState;
@@ -94,6 +95,9 @@ pub(super) fn set_node(world: &mut World, id: NodeId, new: Option<Node>) -> Effe
         }
     }
     if !is_local {
+        if world.ipam.loans.set_peer(id, new.as_ref().and_then(|node| node.loans.as_deref())) {
+            scopes.extend(world.networks.names().cloned().map(Scope::Network));
+        }
         scopes.extend(update_segment(world, id, old.as_ref(), new.as_ref()));
     }
     // A condition names the node that holds a block which is reserved for this node.
@@ -156,9 +160,17 @@ pub(super) fn bgp_changed(world: &mut World) -> Effects {
     dirty([Scope::Node])
 }
 
+/// Recomputes the effective networks if a block is in a disabled IPPool, which is a pod range only while it has blocks.
+pub(super) fn block_changed(world: &mut World, block: &Cidr) -> Effects {
+    let disabled = world.objects.all::<IpPool>().filter(|pool| pool.spec.disabled);
+    let is_in_disabled = disabled.filter_map(|pool| pool.spec.cidr).any(|range| range.covers(block));
+    if is_in_disabled { recompose_networks(world) } else { Effects::default() }
+}
+
 /// Recomputes the effective networks after one of their inputs has changed.
 pub(super) fn recompose_networks(world: &mut World) -> Effects {
-    let mut composed = world.networks.compose(&[], &ip_pools(&world.objects), &world.local, &world.objects);
+    let mut composed =
+        world.networks.compose(&[], &ip_pools(&world.objects), (&world.local, &world.objects, &world.ipam));
     let names: BTreeSet<NetworkName> = world.networks.names().chain(composed.keys()).cloned().collect();
     let mut effects = Effects::default();
     for name in names {

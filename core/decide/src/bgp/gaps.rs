@@ -33,6 +33,12 @@ pub enum SessionGap {
          set nodeToNodeMeshEnabled: true in BGPConfiguration default"
     )]
     MeshOff,
+    /// The mesh is disabled, and the routers that this node peers with do not provide the routes.
+    #[error(
+        "the node-to-node mesh is disabled, and the routers have not announced routes to their pods; check the routers' \
+         BGP sessions and routes, and on this node: tartan bgp routes"
+    )]
+    NotRelayed,
     /// This node is a route reflector, and therefore not in the mesh.
     #[error(
         "this node is a route reflector and so not part of the mesh, and no BGPPeer configures a session; apply one \
@@ -117,6 +123,13 @@ pub(crate) fn object_warnings(world: &World) -> Vec<Condition> {
     missing.map(|(peer, filter)| Condition::NoFilter { peer, filter }).collect()
 }
 
+/// Reports `reachableBy` gateways that are on none of this node's links.
+pub(crate) fn unreachable_gateways(world: &World) -> impl Iterator<Item = Condition> {
+    let gateways = bgp::gateways_to_peers(world).into_iter().filter(|_| world.local.is_ready());
+    let unreachable = gateways.filter(|(_, gateway)| world.local.link_to(*gateway).is_none());
+    unreachable.map(|(peer, gateway)| Condition::GatewayOffLink { peer, gateway })
+}
+
 /// Returns warnings about BGPPeer objects that match no node, usually because of a typo.
 fn idle_peers(world: &World) -> Vec<Condition> {
     if world.objects.count(ObjectKind::BgpPeer) == 0 {
@@ -194,7 +207,9 @@ impl Neighbors {
         if routers.values().any(|router| router.config.asn == asn) {
             return None;
         }
-        let gap = if !is_meshed {
+        let gap = if !is_meshed && !routers.is_empty() {
+            SessionGap::NotRelayed
+        } else if !is_meshed {
             SessionGap::MeshOff
         } else if is_reflector(world, &own.name) {
             SessionGap::LocalIsReflector

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU8;
 
 use tartan_bgp::bfd::Watch;
 use tartan_bgp::filter::{Action, CidrOperator, Filter, Rule};
@@ -38,6 +39,7 @@ pub(super) struct Sessions<'a> {
     others: Vec<BgpNode<'a>>,
     configuration: BgpConfigurationSpec,
     pod_ranges: Vec<Cidr>,
+    service_ranges: Vec<Cidr>,
     /// The pools that are not announced to external routers.
     unexported: Vec<Cidr>,
     /// The BFD settings for sessions with other nodes, or `None` if BFD is off.
@@ -77,6 +79,7 @@ impl<'a> Sessions<'a> {
             own: bgp_node(own),
             configuration: world.objects.bgp_configuration(GLOBAL).cloned().unwrap_or_default(),
             pod_ranges: pod_ranges(world),
+            service_ranges: super::services::ranges(world),
             unexported: world
                 .networks
                 .with_bgp(&world.local)
@@ -178,7 +181,8 @@ impl<'a> Sessions<'a> {
         let mut peer = BgpPeer::new(asn, if is_reflector { MAX_REFLECTED_PREFIXES } else { MAX_PREFIXES });
         peer.password = spec.password.as_ref().map(|source| source.secret_key_ref.clone());
         peer.bfd = self.bfd.filter(|_| node.is_some());
-        peer.config.ttl_security = spec.ttl_security.is_some();
+        peer.config.ttl_security = spec.ttl_security.and_then(NonZeroU8::new);
+        peer.config.allowed_own_as = spec.num_allowed_local_as_numbers.unwrap_or_default() as usize;
         peer.config.restart_time = spec.max_restart_time.map(RestartTime::seconds);
         peer.config.next_hop = match spec.next_hop_mode {
             Some(NextHopMode::Own) => tartan_bgp::NextHopMode::Own,
@@ -199,7 +203,7 @@ impl<'a> Sessions<'a> {
     /// external router.
     fn with_common_settings(&self, mut peer: BgpPeer, node: Option<&BgpNode<'_>>) -> BgpPeer {
         // Each node handles Service traffic itself, so it rejects routes to Service ranges from every peer.
-        let services = self.configuration.service_ranges().map(|range| within(range, Action::RejectService));
+        let services = self.service_ranges.iter().map(|range| within(*range, Action::RejectService));
         let services = Filter { rules: services.collect() };
         if !services.rules.is_empty() {
             peer.config.import.insert(0, services);

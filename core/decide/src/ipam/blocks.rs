@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use tartan_ipam::BlockCount;
+use tartan_ipam::{BlockCount, is_small};
 use tartan_model::{Cidr, Family, NetworkName, Pool, PoolAccess};
 use tartan_objects::network::Network;
 use thiserror::Error;
 
-use crate::ipam::request;
 use crate::ipam::request::Candidates;
+use crate::ipam::{borrowing, request};
 use crate::{Claim, Condition, Decision, World};
 
 /// The reason why this node cannot claim another block.
@@ -73,13 +73,43 @@ pub(crate) fn needs_block(world: &World, network: &NetworkName, family: Family) 
     network.is_some_and(|it| !request::has_room(world, it, family, &Candidates::for_all(it, family)))
 }
 
+/// Returns true if this node keeps no free address for ordinary pods, but gets one when a pod needs it: as a small block, or as a
+/// loan.
+pub(crate) fn is_on_demand(world: &World, network: &Network, family: Family) -> bool {
+    let has_small_blocks = network.pools.iter().any(Pool::has_small_blocks);
+    let next = || next_block(world, network, family, &Candidates::for_all(network, family));
+    world.ipam.loans.borrowable.contains(&(network.name.clone(), family))
+        || has_small_blocks && next().is_ok_and(|block| is_small(&block))
+}
+
+/// Returns the blocks that rule out a claim of an overlapping block of a pool. A borrowed address does not, because the block's
+/// new owner withholds it.
+fn obstacles<'a>(world: &'a World, network: &'a Network, is_single: bool) -> impl Iterator<Item = &'a Cidr> {
+    let may_contain_loans =
+        !is_single && world.ipam.loans.is_enabled() && borrowing::has_host_routes(network);
+    let is_loan = move |name: &NetworkName, block: &Cidr| {
+        may_contain_loans && *name == network.name && block.size() == 1
+    };
+    world.ipam.blocks().filter(move |(name, block, _)| !is_loan(name, block)).map(|(_, block, _)| block)
+}
+
+fn has_single_addresses(pool: &Pool) -> bool {
+    pool.block_size() == pool.family().bits()
+}
+
+/// Returns a borrowed address that its lender has granted, and that is not claimed yet.
+fn granted_loan(world: &World, network: &Network, family: Family) -> Option<Cidr> {
+    let mut granted = world.ipam.loans.granted(&network.name).map(|(address, _)| Cidr::host(address));
+    granted.find(|block| block.family() == family && world.ipam.owner(&network.name, block).is_none())
+}
+
 /// Adds the next block to claim for an address family to the decision, or a condition if a block is needed but
 /// unavailable.
 pub(crate) fn decide_block(world: &World, network: &Network, family: Family, decision: &mut Decision) {
     // Lost and reserved blocks are claimed even if no pod needs them yet.
     let own = || lost_block(world, network, family).or_else(|| reserved_block(world, network, family));
     let awaited = || world.local.in_sync().then(|| request::awaited_block(world, network, family)).flatten();
-    let block = world.local.in_sync().then(own).flatten();
+    let block = world.local.in_sync().then(own).flatten().or_else(|| granted_loan(world, network, family));
     let block = block.or_else(|| block_for_ordinary_pods(world, network, family, &mut decision.conditions));
     let claim = |block| Claim { network: network.name.clone(), block };
     decision.claims.extend(block.or_else(awaited).map(claim));
@@ -94,7 +124,7 @@ fn block_for_ordinary_pods(
     conditions: &mut Vec<Condition>,
 ) -> Option<Cidr> {
     let name = &network.name;
-    if !needs_block(world, name, family) {
+    if !needs_block(world, name, family) || world.local.in_sync() && is_on_demand(world, network, family) {
         return None;
     }
     let candidates = Candidates::for_all(network, family);
@@ -132,18 +162,17 @@ pub(crate) fn next_block(
     }
     let pools = network.pools.iter().filter(|pool| candidates.include(&pool.cidr()));
     let pools: Vec<&Pool> = pools.collect();
-    let mut taken = world.ipam.taken().copied().collect::<BTreeSet<Cidr>>();
+    let taken = |pool: &Pool| obstacles(world, network, has_single_addresses(pool));
     let block = match candidates {
         Candidates::Address(address) => pools.iter().find_map(|pool| {
             let block = Cidr::containing(*address, pool.block_size())?;
-            let is_free = !taken.iter().any(|other| other.overlaps(&block));
+            let is_free = !taken(pool).any(|other| other.overlaps(&block));
             (is_free && pool.serves(&block, world.local.name())).then_some(block)
         }),
-        Candidates::Pools(_) => {
-            let reserved = world.networks.reserved_ranges(name);
-            taken.extend(pools.iter().flat_map(|pool| tartan_ipam::useless_blocks(pool, reserved)));
-            pools.iter().find_map(|pool| choose_block(world, name, pool, &taken))
-        }
+        Candidates::Pools(_) => pools.iter().find_map(|pool| {
+            let useless = tartan_ipam::useless_blocks(pool, world.networks.reserved_ranges(name));
+            choose_block(world, name, pool, &taken(pool).copied().chain(useless).collect())
+        }),
     };
     block.ok_or_else(|| exhausted(world, &pools))
 }
@@ -186,7 +215,7 @@ fn lost_block(world: &World, network: &Network, family: Family) -> Option<Cidr> 
 
     let taken = |block: &Cidr| {
         world.ipam.owner(&network.name, block).is_some()
-            || world.ipam.taken().any(|other| other.overlaps(block))
+            || block.size() > 1 && obstacles(world, network, false).any(|other| other.overlaps(block))
     };
     // A mesh gives out only blocks of its pools. A claim for another one would be repeated forever, in place of a usable one.
     let can_be_claimed = |block: &Cidr| {
@@ -225,8 +254,12 @@ pub(crate) fn surplus(world: &World, network: &Network, family: Family) -> Optio
     blocks.retain(|block| candidates.include(block));
     let used = |block: &Cidr| world.ipam.used(&network.name, block).unwrap_or(0) as u128;
     let is_reserved = |block: &Cidr| network.pools.iter().any(|pool| pool.reserved(block).is_some());
-    let is_kept =
-        |block: &Cidr| used(block) > 0 || is_reserved(block) || request::is_awaited(world, network, block);
+    let is_kept = |block: &Cidr| {
+        used(block) > 0
+            || is_reserved(block)
+            || request::is_awaited(world, network, block)
+            || has_borrowers(world, &network.name, block)
+    };
     let empty = *blocks.iter().rev().find(|block| !is_kept(block))?;
     let others = blocks.iter().filter(|block| **block != empty);
     let room = others
@@ -248,14 +281,23 @@ pub(crate) fn returns(
     let mine = world.ipam.blocks_of(name, &world.local.id());
     let stale = mine.filter(|block| !network.is_some_and(|network| is_useful(world, network, block)));
     let unused = stale.filter(|block| world.ipam.used(name, block).unwrap_or(0) == 0);
+    let unused = unused.filter(|block| !has_borrowers(world, name, block));
     let held = unused.map(|block| (name.clone(), block));
     held.filter(|held| !world.ipam.returning().contains(held)).collect()
 }
 
-/// Returns true if an empty block is worth keeping: its pool is open to all pods, or a waiting pod could use it.
+/// Returns true if other nodes use addresses of a block. It then keeps its owner, because an older agent cannot claim it.
+fn has_borrowers(world: &World, network: &NetworkName, block: &Cidr) -> bool {
+    world.ipam.withheld(network, block).next().is_some()
+}
+
+/// Returns true if an empty block is worth keeping: it is an ordinary block for all pods, or a waiting pod could use it.
 fn is_useful(world: &World, network: &Network, block: &Cidr) -> bool {
+    let is_requested =
+        || world.ipam.loans.granted(&network.name).any(|(address, _)| Cidr::host(address) == *block);
+    let is_for_all = |pool: &Pool| pool.access() == PoolAccess::All && !pool.has_small_blocks();
     let mut pools = network.pools.iter().filter(|pool| pool.serves(block, world.local.name()));
-    pools.any(|pool| pool.access() == PoolAccess::All || request::is_awaited(world, network, block))
+    pools.any(|pool| is_for_all(pool) || request::is_awaited(world, network, block)) || is_requested()
 }
 
 /// Counts the blocks of each pool that pods of this node may use. The result is empty before the initial sync. Pools
@@ -265,7 +307,6 @@ pub fn pool_blocks(world: &World) -> Vec<PoolBlocks> {
     if !world.local.in_sync() {
         return counts;
     }
-    let taken = world.ipam.taken().copied().collect::<BTreeSet<Cidr>>();
     for network in world.networks.iter() {
         let reserved = world.networks.reserved_ranges(&network.name);
         for pool in network.pools.iter().filter(|pool| !pool.is_closed()) {
@@ -274,6 +315,7 @@ pub fn pool_blocks(world: &World) -> Vec<PoolBlocks> {
             }
             let useless = tartan_ipam::useless_blocks(pool, reserved);
             let (first, last) = pool.common();
+            let taken: Vec<Cidr> = obstacles(world, network, has_single_addresses(pool)).copied().collect();
             counts.push(PoolBlocks {
                 network: network.name.clone(),
                 pool: pool.cidr(),

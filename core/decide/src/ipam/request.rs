@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family, Name, NetworkName, PodName, Pool, PoolAccess, Runtime};
+use tartan_ipam::IpamError;
+use tartan_model::{Cidr, Family, LoanPurpose, Name, NetworkName, PodName, Pool, PoolAccess, Runtime};
 use tartan_objects::calico::{AddressAnnotations, IpPool, ObjectSelector};
 use tartan_objects::label::texts;
 use tartan_objects::network::Network;
 
-use crate::ipam::blocks;
+use crate::ipam::{blocks, borrowing};
 use crate::{Attach, Condition, Loan, Refused, World};
 
 /// A request for an address that Docker sends before it adds the container.
@@ -86,7 +87,10 @@ impl Candidates {
 pub fn admits(world: &World, network: &NetworkName) -> Result<(), Refused> {
     let served = world.networks.ready(network, &world.local)?;
     let mut families = Family::ALL.into_iter().filter(|family| served.gives(*family));
-    match families.find(|family| blocks::needs_block(world, network, *family)) {
+    let lacks_address = |family: &Family| {
+        blocks::needs_block(world, network, *family) && !blocks::is_on_demand(world, served, *family)
+    };
+    match families.find(lacks_address) {
         Some(family) => Err(Refused::NoAddress { network: network.clone(), family, reason: None }),
         None => Ok(()),
     }
@@ -112,7 +116,7 @@ pub(crate) fn admits_address(
 ) -> Result<(), Refused> {
     // A pod that moves back to this node may arrive before the other node has returned its address.
     if let Candidates::Address(address) = candidates
-        && world.ipam.is_lent(&Loan { network: network.name.clone(), address: *address })
+        && is_on_other_node(world, network, *address)
     {
         return Err(Refused::Lent(*address));
     }
@@ -122,9 +126,18 @@ pub(crate) fn admits_address(
     if let Some(address) = world.ipam.address_to_borrow(network, candidates, &world.local) {
         return Err(world.ipam.not_held(network, address, &world.local, &world.peers));
     }
+    if let Candidates::Address(address) = *candidates
+        && let Some((block, lender)) = borrowing::lender_of(world, network, address)
+    {
+        return Err(match tartan_ipam::is_for_pods(&block, address) {
+            true => Refused::NotLent { address, owner: Some(world.peers.name_of(&lender)) },
+            false => Refused::NotFree(IpamError::Reserved { address, block }),
+        });
+    }
     // A block that is being returned can be claimed again shortly, so the pool does not count as exhausted.
     let mut returning = world.ipam.returning().iter().filter(|(name, _)| *name == network.name);
-    let reason = match returning.any(|(_, block)| candidates.include(block)) {
+    let is_returning = returning.any(|(_, block)| candidates.include(block));
+    let reason = match is_returning || borrowing::can_borrow(world, network, family, candidates) {
         true => None,
         false => blocks::next_block(world, network, family, candidates).err(),
     };
@@ -134,6 +147,16 @@ pub(crate) fn admits_address(
         return Err(world.ipam.not_held(network, *address, &world.local, &world.peers));
     }
     Err(Refused::NoAddress { network: network.name.clone(), family, reason })
+}
+
+/// Returns true if another node has borrowed an address or holds it as a block of its own.
+fn is_on_other_node(world: &World, network: &Network, address: IpAddr) -> bool {
+    world.ipam.is_lent(&Loan::new(&network.name, address))
+        || world.ipam.is_withheld(network, address)
+        || world
+            .ipam
+            .owner(&network.name, &Cidr::host(address))
+            .is_some_and(|owner| owner != world.local.id())
 }
 
 /// Returns the block to claim for a pod that waits for an address.
@@ -156,8 +179,18 @@ pub(crate) fn is_awaited(world: &World, network: &Network, block: &Cidr) -> bool
     awaited(world, network, block.family()).any(|candidates| candidates.include(block))
 }
 
-/// Returns the candidates of every waiting pod and reservation.
+/// Returns the candidates of every waiting pod and reservation, and of the node if it needs a single address for itself.
 pub(crate) fn awaited(world: &World, network: &Network, family: Family) -> impl Iterator<Item = Candidates> {
+    let for_node = world.ipam.loans.wanted_for_node.get(&(network.name.clone(), family));
+    awaited_by_pods(world, network, family).chain(for_node.cloned().map(Candidates::Pools))
+}
+
+/// Returns the candidates of every waiting pod and reservation.
+pub(crate) fn awaited_by_pods(
+    world: &World,
+    network: &Network,
+    family: Family,
+) -> impl Iterator<Item = Candidates> {
     let requests = world.ipam.waiting().iter().filter(move |request| request.network == network.name);
     let of_pods =
         requests.filter_map(move |request| candidates(world, network, request).ok()?.remove(&family));
@@ -178,6 +211,24 @@ fn awaited_reservations(
 /// Returns true if this node has a block with a free address among the candidates. For an explicitly requested address,
 /// it is enough that the node owns its block or has borrowed it, even if the address is in use.
 pub(crate) fn has_room(world: &World, network: &Network, family: Family, candidates: &Candidates) -> bool {
+    let is_usable = |(block, purpose): (Cidr, LoanPurpose)| match candidates {
+        Candidates::Address(address) => purpose != LoanPurpose::Node && block.contains(*address),
+        Candidates::Pools(_) => {
+            purpose == LoanPurpose::Pod
+                && candidates.include(&block)
+                && world.ipam.room(&network.name, &block, &world.networks) > 0
+        }
+    };
+    has_own_room(world, network, family, candidates) || world.ipam.ready_loans(&network.name).any(is_usable)
+}
+
+/// Like [`has_room`], but ignores the addresses that this node is borrowing in a routed network.
+pub(crate) fn has_own_room(
+    world: &World,
+    network: &Network,
+    family: Family,
+    candidates: &Candidates,
+) -> bool {
     let may_be_used = match candidates {
         Candidates::Address(address) if world.ipam.borrowed_block(network, *address).is_some() => {
             return true;

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tartan_ipam::BlockAddresses;
-use tartan_model::{Cidr, Endpoint, Family, NetworkName, NodeId, NodeName};
+use tartan_ipam::{BlockAddresses, is_small};
+use tartan_model::{Cidr, Endpoint, Family, LoanPurpose, NetworkName, NodeId, NodeName};
 use tartan_objects::network::Network;
 
+use crate::ipam::loans::{Loans, NetworkFamily};
 use crate::ipam::request::Candidates;
 use crate::maps::{assign, put};
 use crate::segment::block_at;
@@ -71,6 +72,8 @@ pub struct Allocations {
     borrowed: BTreeSet<Loan>,
     /// How many times in a row another node claimed a block first.
     lost_claims: BTreeMap<NetworkName, u32>,
+    /// The loans of routed networks. `lent` and `borrowed` are those of a mesh's segment.
+    pub(crate) loans: Loans,
 }
 
 /// Blocks and their owners.
@@ -91,6 +94,7 @@ impl Allocations {
             lent: BTreeMap::new(),
             borrowed: BTreeSet::new(),
             lost_claims: BTreeMap::new(),
+            loans: Loans::default(),
         }
     }
 
@@ -109,6 +113,18 @@ impl Allocations {
         self.blocks.get(network).into_iter().flat_map(BTreeMap::keys)
     }
 
+    /// Returns a network's blocks, each with its owner.
+    pub(crate) fn owners_in(&self, network: &NetworkName) -> impl Iterator<Item = (Cidr, NodeId)> + use<'_> {
+        self.blocks.get(network).into_iter().flatten().map(|(block, owner)| (*block, *owner))
+    }
+
+    /// Returns the blocks that this node holds or has assigned addresses from, even if the store has lost them. A block may occur
+    /// twice.
+    pub(crate) fn own_blocks(&self) -> impl Iterator<Item = (&NetworkName, &Cidr)> {
+        let in_use = self.addresses.iter().filter(|(_, all)| all.used() > 0).map(|(key, _)| key);
+        self.held.iter().chain(in_use).map(|(network, block)| (network, block))
+    }
+
     /// Returns the networks in which a block has ever had an owner.
     pub(crate) fn network_names(&self) -> impl Iterator<Item = &NetworkName> {
         self.blocks.keys()
@@ -118,9 +134,13 @@ impl Allocations {
         self.blocks.get(network)?.get(block).copied()
     }
 
-    /// Returns the block that contains an address, with its network and owner.
+    /// Returns the smallest block that contains an address, with its network and owner.
     pub(crate) fn block_containing(&self, address: IpAddr) -> Option<(&NetworkName, &Cidr, &NodeId)> {
-        self.blocks().find(|(_, block, _)| block.contains(address))
+        let host = Cidr::host(address);
+        let mut borrowed =
+            self.blocks.iter().filter_map(|(name, blocks)| Some((name, blocks.get_key_value(&host)?)));
+        let borrowed = borrowed.next().map(|(name, (block, owner))| (name, block, owner));
+        borrowed.or_else(|| self.blocks().find(|(_, block, _)| block.contains(address)))
     }
 
     /// Returns a node's blocks in all networks, sorted.
@@ -165,10 +185,40 @@ impl Allocations {
             || self.blocks_of(&network.name, &self.local).any(|it| it.family() == family)
     }
 
-    /// Returns the source address of a node's own traffic to a network's pods: the node's address in its first block.
+    /// Returns the source address of a node's own traffic to a network's pods: the node's address in its first ordinary block, or
+    /// else the single address that it has taken for itself.
     pub(crate) fn source_of(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<IpAddr> {
-        let mut blocks = self.served_blocks(network, node);
-        blocks.find(|block| block.family() == family).map(|block| tartan_ipam::own_address(&block))
+        let blocks = || self.served_blocks(network, node).filter(|block| block.family() == family);
+        let reserved = blocks().find(|block| !is_small(block)).map(|block| tartan_ipam::own_address(&block));
+        reserved.or_else(|| self.single_addresses(node).find(|it| blocks().any(|block| block.contains(*it))))
+    }
+
+    /// Returns the addresses that a node has taken for itself from its small blocks.
+    pub(crate) fn single_addresses(&self, node: &NodeId) -> impl Iterator<Item = IpAddr> {
+        let own = self
+            .loans
+            .node_addresses
+            .values()
+            .filter(move |_| *node == self.local)
+            .map(|(address, _)| address);
+        let all =
+            own.chain(self.loans.of_peer(node).into_iter().flat_map(|peer| &peer.node_addresses)).copied();
+        all.filter(move |it| {
+            self.owned_by(node).iter().any(|(_, block)| is_small(block) && block.contains(*it))
+        })
+    }
+
+    /// Returns every address in a block that belongs to a node itself, with that node.
+    pub(crate) fn node_addresses(&self) -> impl Iterator<Item = (IpAddr, NodeId)> {
+        let ordinary = self.blocks().filter(|(_, block, _)| !is_small(block));
+        let reserved = ordinary.flat_map(move |(network, block, owner)| {
+            let both = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)].into_iter();
+            both.filter(move |it| self.owner(network, &Cidr::host(*it)).is_none()).map(move |it| (it, *owner))
+        });
+        let nodes = self.loans.of_peers().map(|(node, _)| node).chain([&self.local]);
+        reserved.chain(
+            nodes.flat_map(move |node| self.single_addresses(node).map(move |address| (address, *node))),
+        )
     }
 
     /// Returns the source address of the local node's own traffic to a network's pods.
@@ -278,10 +328,84 @@ impl Allocations {
 
     /// Returns how many more pods can get an address from an own block.
     pub(crate) fn room(&self, network: &NetworkName, block: &Cidr, networks: &Networks) -> u128 {
-        let reserved = networks.reserved_ranges(network);
+        let reserved = &self.excluded(network, block, networks);
         match self.addresses.get(&(network.clone(), *block)) {
             Some(addresses) => addresses.room(reserved),
             None => BlockAddresses::new(*block).room(reserved),
+        }
+    }
+
+    /// Returns the ranges from which this node assigns no address of a block automatically. They do not overlap.
+    fn excluded(&self, network: &NetworkName, block: &Cidr, networks: &Networks) -> Vec<Cidr> {
+        let reserved =
+            networks.reserved_ranges(network).iter().copied().filter(|range| range.overlaps(block));
+        Cidr::aggregate(reserved.chain(self.withheld(network, block).map(Cidr::host)))
+    }
+
+    /// Returns the addresses of a block that nodes have borrowed or asked for. This node may be among them, if it borrowed an
+    /// address before it got the block.
+    pub(crate) fn withheld(&self, network: &NetworkName, block: &Cidr) -> impl Iterator<Item = IpAddr> {
+        let hosts = Cidr::host(block.first())..=Cidr::host(block.last());
+        let claimed =
+            self.blocks.get(network).into_iter().flat_map(move |blocks| blocks.range(hosts.clone()));
+        let own = self.own_blocks().filter(move |(name, _)| *name == network).map(|(_, own)| own);
+        let claimed =
+            claimed.map(|(host, _)| host).chain(own).filter(|host| host.size() == 1).map(Cidr::first);
+        let published = self.loans.of_peers().flat_map(|(_, peer)| peer.withheld());
+        claimed.chain(published).filter(move |address| block.size() > 1 && block.contains(*address))
+    }
+
+    /// Returns true if an address of an own block is in use or in its cooldown.
+    pub(crate) fn is_assigned(&self, network: &NetworkName, block: &Cidr, address: IpAddr) -> bool {
+        let is_used =
+            |block: Cidr| self.addresses.get(&(network.clone(), block)).is_some_and(|it| it.is_used(address));
+        is_used(*block) || is_used(Cidr::host(address))
+    }
+
+    /// Returns the borrowed addresses that are granted, claimed and not used yet, each as a block with its purpose.
+    pub(crate) fn ready_loans(&self, network: &NetworkName) -> impl Iterator<Item = (Cidr, LoanPurpose)> {
+        let granted = self.loans.granted(network).map(|(address, purpose)| (Cidr::host(address), purpose));
+        granted.filter(move |(block, _)| {
+            self.owner(network, block) == Some(self.local)
+                && !self.returning.contains(&(network.clone(), *block))
+        })
+    }
+
+    /// Gives the node an address of its own from a small block, preferably one of the `previous` ones. Returns false if it has no
+    /// such block.
+    pub(crate) fn assign_node_address(
+        &mut self,
+        network: &Network,
+        family: Family,
+        candidates: &Candidates,
+        previous: &[IpAddr],
+        networks: &Networks,
+    ) -> bool {
+        let name = &network.name;
+        let own =
+            self.served_blocks(name, &self.local).filter(|it| !self.returning.contains(&(name.clone(), *it)));
+        let previous = own.flat_map(|block| {
+            previous.iter().filter(move |it| block.contains(**it)).map(move |it| (*it, block))
+        });
+        let borrowed = self.ready_loans(name).filter(|(_, purpose)| *purpose == LoanPurpose::Node);
+        let free = self.usable_blocks(network, family).into_iter().filter(is_small).flat_map(|block| {
+            let excluded = self.excluded(name, &block, networks);
+            let free = tartan_ipam::pod_addresses(block)
+                .filter(move |it| !excluded.iter().any(|range| range.contains(*it)));
+            free.map(move |address| (address, block))
+        });
+        let found = previous.chain(borrowed.map(|(block, _)| (block.first(), block))).chain(free);
+        let found = { found }
+            .find(|(address, block)| candidates.include(block) && !self.is_assigned(name, block, *address));
+        let Some((address, block)) = found else { return false };
+        self.loans.pending.remove(&address);
+        self.loans.node_addresses.insert((name.clone(), family), (address, block));
+        self.addresses_in(name, block).claim(address).is_ok()
+    }
+
+    pub(crate) fn release_node_address(&mut self, key: &NetworkFamily) {
+        if let Some((address, block)) = self.loans.node_addresses.remove(key) {
+            self.addresses_in(&key.0, block).release(address);
         }
     }
 
@@ -336,6 +460,7 @@ impl Allocations {
         for (address, block) in &given {
             self.in_cooldown.remove(&(network.name.clone(), *block, *address));
             self.borrowed.remove(&Loan::new(&network.name, *address));
+            self.loans.pending.remove(address);
         }
         Ok(given)
     }
@@ -368,12 +493,14 @@ impl Allocations {
             return self.claim(network, *address, inputs);
         }
         let mut blocks = self.usable_blocks(network, family);
+        let borrowed = self.ready_loans(&network.name).filter(|(_, purpose)| *purpose == LoanPurpose::Pod);
+        blocks.extend(borrowed.map(|(block, _)| block));
         blocks.retain(|block| candidates.include(block));
-        let reserved = inputs.networks.reserved_ranges(&network.name).to_vec();
         // Services may still send traffic to the address of a running pod that lost its interface, so it is used last.
-        let avoided = Cidr::aggregate(reserved.iter().copied().chain(inputs.workloads.running_addresses()));
-        for excluded in [avoided, reserved] {
+        for avoided in [inputs.workloads.running_addresses().collect(), Vec::new()] {
             for block in &blocks {
+                let excluded = self.excluded(&network.name, block, inputs.networks);
+                let excluded = Cidr::aggregate(excluded.into_iter().chain(avoided.iter().copied()));
                 if let Some(address) = self.addresses_in(&network.name, *block).allocate(&excluded) {
                     return Ok((address, *block));
                 }
@@ -391,7 +518,15 @@ impl Allocations {
     ) -> Result<(IpAddr, Cidr), Refused> {
         let usable = self.usable_blocks(network, Family::of(address));
         let own = usable.into_iter().find(|block| block.contains(address));
-        let Some(block) = own.or_else(|| self.borrowed_block(network, address)) else {
+        if own.is_some() && self.is_withheld(network, address) {
+            return Err(Refused::Lent(address));
+        }
+        let loan = self
+            .ready_loans(&network.name)
+            .find(|(block, it)| block.contains(address) && *it != LoanPurpose::Node);
+        let Some(block) =
+            own.or(loan.map(|(block, _)| block)).or_else(|| self.borrowed_block(network, address))
+        else {
             return Err(self.not_held(network, address, inputs.local, inputs.peers));
         };
         // An address in its cooldown is already marked as used.
@@ -399,6 +534,12 @@ impl Allocations {
             self.addresses_in(&network.name, block).claim(address).map_err(Refused::NotFree)?;
         }
         Ok((address, block))
+    }
+
+    /// Returns true if an address of an own block is withheld for a borrower.
+    pub(crate) fn is_withheld(&self, network: &Network, address: IpAddr) -> bool {
+        let mut own = self.blocks_of(&network.name, &self.local).filter(|block| block.contains(address));
+        own.any(|block| self.withheld(&network.name, &block).any(|other| other == address))
     }
 
     /// Marks the addresses of an interface from the journal as used.

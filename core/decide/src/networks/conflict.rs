@@ -1,7 +1,7 @@
 //! Detects conflicts between a network and the underlay or other networks. A node does not serve a network that has
 //! one.
 
-use tartan_model::{Cidr, InterfaceAddress, NetworkName, Path, Pool, Vni};
+use tartan_model::{Attachment, Cidr, InterfaceAddress, NetworkName, Path, Pool, Vni};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use thiserror::Error;
@@ -49,6 +49,11 @@ pub enum Conflict {
         "all networks together have {0} pools, and this release supports {MAX_POOLS}; use fewer, larger pools"
     )]
     Pools(usize),
+    /// A pool's blocks have no room for the gateway of bridged pods.
+    #[error(
+        "the blocks of pool {0} are too small for bridged pods; use a shorter blockSize, or set attachment: routed"
+    )]
+    SmallBlocks(Cidr),
     /// Two IPPools overlap. Each field has an IPPool's name, range and source location.
     #[error("IPPools {one} and {other} overlap; give each a separate range")]
     IpPools { one: String, other: String },
@@ -85,13 +90,13 @@ pub enum Conflict {
 pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Option<(NetworkName, Conflict)> {
     let mut objects = ip_pools(&world.objects);
     objects.extend(pools.iter().map(|pool| (&pool.metadata.name, pool)));
-    let after = world.networks.compose(networks, &objects, &world.local, &world.objects);
+    let after = world.networks.compose(networks, &objects, (&world.local, &world.objects, &world.ipam));
     let has_pools = |network: &Network| !pools.is_empty() && !network.pool_options.is_empty();
     let is_applied = |network: &Network| networks.iter().any(|applied| applied.name == network.name);
     let mut concerned = after.values().filter(|network| is_applied(network) || has_pools(network));
     concerned.find_map(|network| {
         let others = after.values().filter(|other| other.name != network.name);
-        let ip_pool_overlap = || overlap(&objects, pools).filter(|_| has_pools(network));
+        let ip_pool_overlap = || overlap(&objects, pools, &world.ipam).filter(|_| has_pools(network));
         let conflict = proposed_conflict(world, network, others).or_else(ip_pool_overlap)?;
         Some((network.name.clone(), conflict))
     })
@@ -116,7 +121,10 @@ fn proposed_conflict<'a>(
     let nodes = world.peers.all().flat_map(|node| &node.addresses).chain(world.local.uplink_addresses());
     let underlay = underlay_conflict(&new, nodes.map(InterfaceAddress::network));
     let count = network.pools.len() + others.clone().map(|other| other.pools.len()).sum::<usize>();
+    let is_bridged = network.attachment == Attachment::Bridge;
+    let small = new.iter().find(|pool| is_bridged && pool.has_small_blocks());
     underlay
+        .or(small.map(|pool| Conflict::SmallBlocks(pool.cidr())))
         .or_else(|| internal_conflict(network))
         .or_else(|| others.find_map(|other| conflict_between(network, other)))
         .or_else(|| block_conflict(world, network))

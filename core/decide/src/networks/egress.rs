@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use tartan_model::{Cidr, Family};
 use tartan_objects::network::Network;
 
+use crate::bgp::services;
 use crate::{Condition, World};
 
 /// Maximum number of ranges per network that still get rules although no pool covers them any more. Without a limit,
@@ -23,6 +24,8 @@ pub struct EgressRules {
     pub cross_network: Vec<(Cidr, Cidr)>,
     /// The pod ranges of all networks. They do not overlap.
     pub pods: Vec<Cidr>,
+    /// The Service ranges to which nothing is forwarded. They do not overlap.
+    pub services: Vec<Cidr>,
 }
 
 impl EgressRules {
@@ -52,7 +55,7 @@ struct NetworkRanges<'a> {
 pub(crate) fn egress_rules(world: &World) -> Option<EgressRules> {
     world.local.node().filter(|_| world.local.in_sync())?;
     let all = network_ranges(world);
-    let mut out = EgressRules::default();
+    let mut out = EgressRules { services: services::unforwarded(world), ..EgressRules::default() };
     for own in &all {
         out.cross_network.extend(cross_network_pairs(own, &all));
         let from = || own.masqueraded.iter();

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_model::{Cidr, Name, NetworkName, Path, Pool};
+use tartan_model::{Attachment, Cidr, Name, NetworkName, Path, Pool, PoolAccess};
 use tartan_objects::calico::{IpPool, IpPoolSpec};
 use tartan_objects::network::{Network, PoolOptions};
 
-use crate::{Condition, Conflict, Objects, World};
+use crate::{Allocations, Condition, Conflict, Objects, World};
 
 /// The network to which Kubernetes' `podCIDRs` apply.
 const POD_CIDR_NETWORK: &str = "default";
@@ -23,8 +23,11 @@ pub(crate) struct UsedPools<'a> {
     used: Vec<UsedPool<'a>>,
     /// The names of the ignored IPPools, each with the name of an earlier IPPool that it overlaps.
     overlapping: Vec<(&'a Name, &'a Name)>,
+    /// The disabled IPPools without blocks. They only exempt their ranges from masquerading.
+    idle: Vec<(&'a Name, &'a IpPoolSpec)>,
 }
 
+#[derive(Clone)]
 struct UsedPool<'a> {
     name: &'a Name,
     pool: Pool,
@@ -32,14 +35,20 @@ struct UsedPool<'a> {
 }
 
 impl<'a> UsedPools<'a> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.used.is_empty()
-    }
-
-    pub(super) fn of(objects: &IpPools<'a>) -> UsedPools<'a> {
+    pub(super) fn of(objects: &IpPools<'a>, ipam: &Allocations) -> UsedPools<'a> {
         let mut pools = UsedPools::default();
+        let enabled = objects.values().filter(|pool| !pool.spec.disabled && pool.spec.is_for_pods());
+        let enabled: Vec<Cidr> = enabled.filter_map(|pool| pool.spec.cidr).collect();
+        let has_blocks = |pool: Pool| {
+            let mut blocks = ipam.taken().chain(ipam.own_blocks().map(|(_, block)| block));
+            blocks.any(|block| pool.cidr().covers(block) && !enabled.iter().any(|range| range.covers(block)))
+        };
         for (&name, &object) in objects {
             let spec = &object.spec;
+            if spec.disabled && spec.is_for_pods() && !spec.pool().is_some_and(has_blocks) {
+                pools.idle.push((name, spec));
+                continue;
+            }
             let Some(pool) = spec.pool().filter(|_| spec.is_for_pods()) else { continue };
             let mut before = pools.used.iter();
             let other = before.find(|other| other.pool.cidr().overlaps(&pool.cidr())).map(|other| other.name);
@@ -52,7 +61,18 @@ impl<'a> UsedPools<'a> {
     }
 
     /// Replaces a network's pools with these IPPools, as they apply to a node with these labels.
-    pub(super) fn apply_to(&self, network: Network, labels: &BTreeMap<String, String>) -> Network {
+    pub(super) fn apply_to(&self, mut network: Network, labels: &BTreeMap<String, String>) -> Network {
+        network.masquerade_exempt.extend(self.idle.iter().filter_map(|(_, spec)| spec.cidr));
+        let mut used = self.used.clone();
+        if used.is_empty() {
+            // A disabled pool also closes the same range among the network's own pools.
+            let idle =
+                self.idle.iter().filter_map(|(name, spec)| Some(UsedPool { name, pool: spec.pool()?, spec }));
+            used.extend(idle.filter(|idle| network.ranges().any(|own| own == idle.pool.cidr())));
+        }
+        if used.is_empty() {
+            return network;
+        }
         // An IPPool only chooses between direct routes and VXLAN. The paths through the agent's userspace tunnel come from the network.
         let by_agents = network.paths.iter().copied().filter(|path| path.is_by_agents());
         let options = |UsedPool { pool, spec, .. }: &UsedPool<'_>| {
@@ -66,10 +86,10 @@ impl<'a> UsedPools<'a> {
             };
             (pool.cidr(), options)
         };
-        let pool_options: BTreeMap<Cidr, PoolOptions> = self.used.iter().map(options).collect();
+        let pool_options: BTreeMap<Cidr, PoolOptions> = used.iter().map(options).collect();
         let paths: BTreeSet<Path> = pool_options.values().flat_map(|it| it.paths.iter().copied()).collect();
         Network {
-            pools: self.used.iter().map(|pool| pool.on_node(labels)).collect(),
+            pools: used.iter().map(|pool| pool.on_node(labels, network.attachment)).collect(),
             pool_options,
             paths: paths.into_iter().collect(),
             ..network
@@ -79,7 +99,10 @@ impl<'a> UsedPools<'a> {
 
 impl UsedPool<'_> {
     /// Returns the pool with the access that a node with these labels has to it.
-    fn on_node(&self, labels: &BTreeMap<String, String>) -> Pool {
+    fn on_node(&self, labels: &BTreeMap<String, String>, attachment: Attachment) -> Pool {
+        if attachment == Attachment::Bridge && self.pool.has_small_blocks() {
+            return self.pool.clone().with_access(PoolAccess::Nobody);
+        }
         let is_selected = self.spec.node_selector.as_ref().is_none_or(|selector| selector.matches(labels));
         self.pool.clone().with_access(self.spec.access(is_selected))
     }
@@ -106,11 +129,19 @@ pub fn pod_cidrs_without_pool(world: &World) -> Vec<Cidr> {
     world.local.pod_cidrs().iter().copied().filter(lacks_pool).collect()
 }
 
-/// Returns a condition for each IPPool that is ignored because it overlaps another one.
-pub(crate) fn overlapping_pools(world: &World) -> Vec<Condition> {
-    let pairs = UsedPools::of(&ip_pools(&world.objects)).overlapping.into_iter();
+/// Returns a condition for each IPPool that has no effect, or that `apply` would reject now.
+pub(crate) fn warnings(world: &World) -> Vec<Condition> {
+    let pairs = UsedPools::of(&ip_pools(&world.objects), &world.ipam).overlapping.into_iter();
     let pairs = pairs.map(|(pool, other)| (pool.clone(), other.clone()));
-    pairs.map(|(pool, other)| Condition::PoolOverlap { pool, other }).collect()
+    let of_pool = |pool: &IpPool| {
+        let name = &pool.metadata.name;
+        let invalid =
+            pool.hazard().map(|reason| Condition::Hazard { object: format!("IPPool {name}"), reason });
+        let is_idle = pool.spec.load_balancer_range().is_some() && !world.workloads.reports_own_pods();
+        invalid.or_else(|| is_idle.then(|| Condition::IdleLoadBalancerPool { pool: name.clone() }))
+    };
+    let others = world.objects.all::<IpPool>().filter(|_| world.local.in_sync()).filter_map(of_pool);
+    pairs.map(|(pool, other)| Condition::PoolOverlap { pool, other }).chain(others).collect()
 }
 
 /// Restricts the pools of the network `default` to the ranges that Kubernetes assigned to this node.
@@ -138,9 +169,9 @@ pub(crate) fn first_with_bgp(networks: &BTreeMap<NetworkName, Network>) -> Optio
 }
 
 /// Returns a conflict if two IPPools overlap and at least one of them is among the `applied` pools.
-pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool]) -> Option<Conflict> {
+pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool], ipam: &Allocations) -> Option<Conflict> {
     let is_applied = |name: &Name| applied.iter().any(|pool| pool.metadata.name == *name);
-    let mut overlapping = UsedPools::of(pools).overlapping.into_iter();
+    let mut overlapping = UsedPools::of(pools, ipam).overlapping.into_iter();
     let (pool, before) = overlapping.find(|(pool, before)| is_applied(pool) || is_applied(before))?;
     let describe = |name: &Name| pools.get(name).map(|pool| describe(pool));
     Some(Conflict::IpPools { one: describe(before)?, other: describe(pool)? })

@@ -13,7 +13,7 @@ use tartan_objects::network::{Bgp, EgressToNode, Network, Transport};
 use crate::maps::put;
 use crate::networks::conflict::{conflict_between, internal_conflict, underlay_conflict};
 use crate::networks::pools::{IpPools, UsedPools, first_with_bgp, with_pod_cidrs};
-use crate::{Conflict, LocalNode, MAX_POOLS, Objects, Record, Refused};
+use crate::{Allocations, Conflict, LocalNode, MAX_POOLS, Objects, Record, Refused};
 
 /// The pod networks. Getters return the effective networks: ClusterNetworks merged with IPPools, with their separately
 /// stored settings, and with this node's `podCIDRs`.
@@ -163,12 +163,11 @@ impl Networks {
         &self,
         proposed: &[Network],
         pools: &IpPools<'_>,
-        local: &LocalNode,
-        objects: &Objects,
+        (local, objects, ipam): (&LocalNode, &Objects, &Allocations),
     ) -> BTreeMap<NetworkName, Network> {
         let mut written = self.written.clone();
         written.extend(proposed.iter().map(|network| (network.name.clone(), network.clone())));
-        let (pools, labels) = (UsedPools::of(pools), local.labels(objects));
+        let (pools, labels) = (UsedPools::of(pools, ipam), local.labels(objects));
         let owner = first_with_bgp(&written).cloned();
         let compose = |(name, network): (NetworkName, Network)| {
             let egress_to_node = self.egress_to_node.get(&name).copied().or(network.egress_to_node);
@@ -177,7 +176,7 @@ impl Networks {
                 Some(transport) => transport.complete(network),
                 None => network,
             };
-            let is_owner = owner.as_ref() == Some(&name) && !pools.is_empty();
+            let is_owner = owner.as_ref() == Some(&name);
             let network = if is_owner { pools.apply_to(network, &labels) } else { network };
             (name, with_pod_cidrs(network, local.pod_cidrs()))
         };

@@ -1,7 +1,6 @@
 //! Determines what the health prober tests. Probes run from this node's own address in each network to the peer's.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mtu, Node, Path};
 use tartan_objects::network::Network;
@@ -11,8 +10,8 @@ use tartan_probe::ProbeTarget;
 use crate::segment::vxlan_port;
 use crate::{Choice, Decision, PeerRoutes, RetriedPath, World, paths};
 
-/// Returns the probe targets for the paths in a peer's decision. An address family is skipped until both nodes have a
-/// block of it.
+/// Returns the probe targets for the paths in a peer's decision. An address family is skipped until both nodes have an
+/// address of it in the network.
 pub fn probe_targets(world: &World, peer: &Node, decision: &Decision) -> Vec<ProbeTarget> {
     let Some(Choice::Peer(choice)) = &decision.choice else { return Vec::new() };
     choice.routes.iter().flat_map(|routes| targets_of(world, peer, routes)).collect()
@@ -40,15 +39,19 @@ pub fn packet_sizes(world: &World) -> Vec<Option<Mtu>> {
 fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarget> {
     let network = world.networks.iter().find(|network| network.vxlan.vni == routes.vni);
     let Some((network, own)) = network.zip(world.local.node()) else { return Vec::new() };
+    let node_address_in = |block: &Cidr| match tartan_ipam::is_small(block) {
+        true => world.ipam.single_addresses(&peer.id).find(|address| block.contains(*address)),
+        false => Some(tartan_ipam::own_address(block)),
+    };
     let target = |path: &SelectedPath, device: Option<IfName>, family: Family| {
-        let of_family = |block: &&(Cidr, Option<IpAddr>)| block.0.family() == family;
-        let (block, source) = routes.blocks.iter().find(of_family)?;
+        let mut blocks = routes.blocks.iter().filter(|(block, _)| block.family() == family);
+        let (remote, source) = blocks.find_map(|(block, source)| Some((node_address_in(block)?, source)))?;
         let whole = paths::mtu_to(world, &own, peer, path, network.is_segment());
         Some(ProbeTarget {
             network: network.name.clone(),
             path: path.path,
             local: (*source)?,
-            remote: tartan_ipam::own_address(block),
+            remote,
             full: paths::pod_mtu(world, network).map_or(whole, |mtu| mtu.min(whole)),
             device,
             underlay: Some((path.underlay.local, path.underlay.remote))

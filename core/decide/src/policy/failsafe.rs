@@ -155,7 +155,7 @@ fn configured_rules(policy: &PolicyState, node: &NodeName, direction: Direction)
     configured.cloned().unwrap_or_else(defaults).into_iter().flat_map(to_rules).collect()
 }
 
-fn felix_settings<'a>(policy: &'a PolicyState, name: &str) -> Option<&'a FelixSpec> {
+pub(crate) fn felix_settings<'a>(policy: &'a PolicyState, name: &str) -> Option<&'a FelixSpec> {
     let name = ObjectName { namespace: None, name: name.parse().ok()? };
     match policy.object(PolicyObjectKind::FelixConfiguration, &name)?.as_ref() {
         PolicyObject::FelixConfiguration(configuration) => Some(&configuration.spec),

@@ -14,7 +14,6 @@ use tartan_objects::service::Backend;
 use tartan_policy::form::NamedPort;
 use tartan_policy::{CacheInvalidation, Changes, Engine, Rulebook};
 
-use crate::addresses::node_addresses_in;
 use crate::maps::{Interner, assign, put};
 use crate::policy::aliases::Aliases;
 use crate::policy::endpoints::{EndpointId, pod_of};
@@ -51,6 +50,8 @@ pub struct PolicyState {
     /// Probable mistakes in the policies, for `tartan status`.
     warnings: Vec<Condition>,
     are_warnings_stale: bool,
+    /// The nodes' labels or addresses may have changed, or whether a rule selects nodes.
+    are_nodes_stale: bool,
     /// The result of [`warnings::needs_protections`] when the warnings were computed.
     needed_protections: bool,
     /// The kernel marks each accepted connection with this counter, and evaluates the connection again when the counter
@@ -73,6 +74,7 @@ impl PolicyState {
             proxies: Proxies::default(),
             warnings: Vec::new(),
             are_warnings_stale: false,
+            are_nodes_stale: false,
             needed_protections: false,
             epoch: 0,
             needs_new_epoch: false,
@@ -170,6 +172,9 @@ impl PolicyState {
         }
         match kind {
             PolicyObjectKind::HostEndpoint => self.hosts.set_object(&name.name, object.clone()),
+            PolicyObjectKind::ClusterNetworkPolicy
+            | PolicyObjectKind::AdminNetworkPolicy
+            | PolicyObjectKind::BaselineAdminNetworkPolicy => self.are_nodes_stale = true,
             PolicyObjectKind::FelixConfiguration => self.invalidate_hosts(local.name().as_str()),
             PolicyObjectKind::KubeControllersConfiguration => self.invalidate_all_hosts(),
             _ => {}
@@ -218,6 +223,7 @@ impl PolicyState {
 
     /// Marks a node's host endpoints and failsafe rules for recomputation at the end of this batch.
     pub(crate) fn invalidate_hosts(&mut self, node: &str) {
+        self.are_nodes_stale = true;
         self.hosts.invalidate(node);
     }
 
@@ -228,6 +234,7 @@ impl PolicyState {
     /// Notes that nodes, blocks or networks have changed, so an address may now belong to another node or pod.
     pub(crate) fn invalidate_addresses(&mut self) {
         self.proxies.invalidate_addresses();
+        self.are_nodes_stale = true;
     }
 
     /// Returns and clears the changes that invalidate cached answers to proxies.
@@ -361,6 +368,7 @@ impl PolicyState {
     pub(crate) fn finish_batch(&mut self, inputs: PolicyInputs<'_>) -> Effects {
         let mut dirty = self.refresh_hosts(inputs);
         dirty.extend(self.refresh_service_mesh(inputs));
+        dirty.extend(self.refresh_nodes(inputs));
         let changes = self.rulebook.settle();
         dirty.extend(self.absorb(changes));
         dirty.extend(self.refresh_warnings(inputs).then_some(Scope::Node));
@@ -432,11 +440,30 @@ impl PolicyState {
             return BTreeSet::new();
         }
         let pools: Vec<Cidr> = inputs.networks.iter().flat_map(Network::ranges).collect();
-        let in_blocks = inputs.ipam.taken().flat_map(node_addresses_in);
+        let in_blocks = inputs.ipam.node_addresses().map(|(address, _)| address);
         let on_underlay =
             inputs.peers.with_local(inputs.local).flat_map(|node| node.all_addresses().collect::<Vec<_>>());
         let nodes: Vec<IpAddr> = in_blocks.chain(on_underlay).collect();
         let changes = self.rulebook.set_pools(&pools, &nodes);
+        self.absorb(changes)
+    }
+
+    /// Passes the nodes to the compiler while a rule has the peer `nodes`.
+    fn refresh_nodes(&mut self, inputs: PolicyInputs<'_>) -> BTreeSet<Scope> {
+        if !std::mem::take(&mut self.are_nodes_stale) {
+            return BTreeSet::new();
+        }
+        let nodes = self
+            .rulebook
+            .selects_nodes()
+            .then(|| inputs.peers.with_local(inputs.local))
+            .into_iter()
+            .flatten();
+        let nodes = nodes.map(|node| {
+            let labels = tartan_objects::endpoint::selectable(&inputs.objects.node_labels(&node));
+            (node.name.to_string(), labels, host_links::addresses_of_node(inputs, &node))
+        });
+        let changes = self.rulebook.set_nodes(nodes.collect());
         self.absorb(changes)
     }
 

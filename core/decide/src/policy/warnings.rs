@@ -13,10 +13,12 @@ use crate::segment::EVALUATES_STRAYS;
 use crate::{Condition, PolicyState, World};
 
 /// The kinds of enforced policies, in addition to Kubernetes NetworkPolicy.
-pub(crate) const ENFORCED_KINDS: [PolicyObjectKind; 3] = [
+pub(crate) const ENFORCED_KINDS: [PolicyObjectKind; 5] = [
     PolicyObjectKind::CalicoNetworkPolicy,
     PolicyObjectKind::GlobalNetworkPolicy,
     PolicyObjectKind::ClusterNetworkPolicy,
+    PolicyObjectKind::AdminNetworkPolicy,
+    PolicyObjectKind::BaselineAdminNetworkPolicy,
 ];
 
 /// Returns the warnings about the current policies.
@@ -121,6 +123,7 @@ fn to_condition(warning: PolicyWarning, is_meshed: bool) -> Option<Condition> {
             Condition::UnaskedCallRules { policy, rules, pods: Names::of(pods_without_proxy) }
         }
         PolicyWarning::FailsClosed { policy, rules } => Condition::ClosedRules { policy, rules },
+        PolicyWarning::Hazard { object, reason } => Condition::Hazard { object: object.to_string(), reason },
         PolicyWarning::MissingProfile { endpoint, profile } => Condition::NoProfile { endpoint, profile },
     })
 }

@@ -344,11 +344,8 @@ fn address_owners(world: &World) -> AddressOwners<'_> {
         .interfaces()
         .flat_map(|own| own.addresses.iter().map(|address| (*address, (&own.pod, Some(&own.link)))));
     let mut nodes = BTreeMap::new();
-    for (_, block, owner) in world.ipam.blocks() {
-        if let Some(node) = world.peers.get(owner) {
-            let in_block = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)];
-            nodes.extend(in_block.map(|address| (address, node.name.clone())));
-        }
+    for (address, owner) in world.ipam.node_addresses() {
+        nodes.extend(world.peers.get(&owner).map(|node| (address, node.name.clone())));
     }
     for node in world.peers.with_local(&world.local) {
         nodes.extend(node.all_addresses().map(|address| (address, node.name.clone())));

@@ -57,6 +57,9 @@ pub trait RoutingState {
     /// Returns the current problem with the path to another node, for one network and address family.
     fn path_error(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<String>;
 
+    /// Returns true if a peer's pods are known to be reachable, although no route to them may have been learned.
+    fn is_routed(&self, node: &NodeId) -> bool;
+
     /// Returns an external router whose BGP session is configured but down.
     fn missing_router(&self) -> Option<IpAddr>;
 }
@@ -428,7 +431,7 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
     };
     let network = world.networks.iter().find(|network| network.vxlan.vni == routes.vni);
     let name = world.peers.name_of(&peer);
-    let problem = if routes.is_learned(&routes.selected) && route.is_none() {
+    let problem = if routes.is_learned(&routes.selected) && route.is_none() && !routing.is_routed(&peer) {
         let missing = gaps::missing_session(world, &peer).map(|condition| condition.to_string());
         Some(missing.unwrap_or_else(|| {
             let block = world.ipam.block_containing(to).map_or(Cidr::host(to), |(_, block, _)| *block);
@@ -555,6 +558,8 @@ fn annotations_of(object: &PolicyObject) -> Option<&Annotations> {
         PolicyObject::StagedGlobalNetworkPolicy(object) => &object.metadata.annotations,
         PolicyObject::StagedKubernetesNetworkPolicy(object) => &object.metadata.annotations,
         PolicyObject::ClusterNetworkPolicy(object) => &object.metadata.annotations,
+        PolicyObject::AdminNetworkPolicy(object) => &object.metadata.annotations,
+        PolicyObject::BaselineAdminNetworkPolicy(object) => &object.metadata.annotations,
         PolicyObject::AuthorizationPolicy(object) => &object.metadata.annotations,
         PolicyObject::HostEndpoint(object) => &object.metadata.annotations,
         PolicyObject::Profile(object) => &object.metadata.annotations,

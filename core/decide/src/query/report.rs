@@ -9,7 +9,9 @@ use tartan_api::verb::{
     PeerRow, RejectedPathRow, RouteRow, UplinkStatus,
 };
 use tartan_dataplane::{NextHop, Route, Row, Rows};
-use tartan_model::{AttachmentKey, Cidr, Endpoint, HealthState, NetworkName, Node, NodeId, Path, PodName};
+use tartan_model::{
+    AttachmentKey, Cidr, Endpoint, Family, HealthState, NetworkName, Node, NodeId, Path, PodName,
+};
 use tartan_objects::label::Labels;
 use tartan_objects::network::Network;
 use tartan_objects::object::ObjectKey;
@@ -43,7 +45,7 @@ pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeR
         alive: alive(&node.id),
         this: node.id == world.local.id(),
         blocks: all_blocks_of(world, &node.id),
-        calls_pods_from: world.ipam.sources_of(&node.id, &world.networks),
+        calls_pods_from: sources_to_pods(world, node),
         labels: world.objects.node_labels(node),
         knows: node.knows,
         alive_known: true,
@@ -51,6 +53,18 @@ pub fn report_nodes(world: &World, alive: impl Fn(&NodeId) -> bool) -> Vec<NodeR
         conditions: Vec::new(),
     };
     sorted(world.peers.all().map(row).collect(), |row: &NodeRow| row.name.clone())
+}
+
+/// Returns the addresses from which a node connects to pods, on any path.
+fn sources_to_pods(world: &World, node: &Node) -> Vec<IpAddr> {
+    let mut sources = world.ipam.sources_of(&node.id, &world.networks);
+    for network in world.networks.iter().filter(|network| network.paths.contains(&Path::Direct)) {
+        let families = Family::ALL.into_iter().filter(|family| network.has_family(*family));
+        for address in families.filter_map(|family| paths::uplink_source(network, node, family)) {
+            sources.extend(Some(address).filter(|address| !sources.contains(address)));
+        }
+    }
+    sources
 }
 
 /// Returns the rows of `tartan peers`. `since` returns the time at which a peer's current path was selected, and

@@ -197,10 +197,7 @@ pub(crate) fn snapshot(world: &World) -> TopologySnapshot {
         addresses.into_iter().map(move |address| (address, (node, has_policy_to_node)))
     });
     let mut nodes = addresses::unpublished_addresses(world);
-    for (_, block, owner) in world.ipam.blocks() {
-        let in_block = [tartan_ipam::own_address(block), tartan_ipam::gateway(block)];
-        nodes.extend(in_block.map(|address| (address, *owner)));
-    }
+    nodes.extend(world.ipam.node_addresses());
     let (mut failsafe_rules, mut underlay) = (BTreeMap::new(), BTreeMap::new());
     let ports =
         (!world.policy.hosts().all().is_empty()).then(|| failsafe::cluster_ports(world.policy_inputs()));

@@ -23,6 +23,7 @@ fn node(number: u8) -> Node {
         unreachable: None,
         knows: 0,
         health: None,
+        loans: None,
     }
 }
 
@@ -138,7 +139,10 @@ fn peer_ip_can_be_router_or_node() {
     assert_eq!(peers(4, &objects), ["192.0.2.1 65000"]);
     let world = world(1, &objects);
     let router = peer(&world, "192.0.2.1");
-    assert!(router.config.ttl_security && router.password.is_some() && router.bfd.is_none(), "{router:?}");
+    assert!(
+        router.config.ttl_security.is_some() && router.password.is_some() && router.bfd.is_none(),
+        "{router:?}"
+    );
     assert_eq!((router.config.restart_time, router.config.next_hop), (Some(60), NextHopMode::Keep));
     assert!(peer(&world, "172.30.0.3").bfd.is_some());
 }

@@ -54,6 +54,7 @@ pub(crate) fn node(n: u8, families: &[u8]) -> Node {
         unreachable: n.is_multiple_of(2).then(|| if n == 4 { vec![id(2)] } else { Vec::new() }),
         knows: u32::from(n.is_multiple_of(2)),
         health: None,
+        loans: None,
     }
 }
 

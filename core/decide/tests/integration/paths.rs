@@ -35,6 +35,7 @@ fn node(n: u8, addresses: &[&str]) -> Node {
         unreachable: None,
         knows: 0,
         health: None,
+        loans: None,
     }
 }
 

@@ -31,6 +31,7 @@ fn node(number: u8, address: &str) -> Node {
         unreachable: None,
         knows: 0,
         health: None,
+        loans: None,
     }
 }
 

@@ -39,6 +39,7 @@ fn node(n: u8) -> Node {
         unreachable: Some(Vec::new()),
         knows: 0,
         health: None,
+        loans: None,
     }
 }
 

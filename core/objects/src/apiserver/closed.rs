@@ -1,8 +1,10 @@
 //! What stands in for policies that are not understood, as those of a later release: never more is allowed than they say.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::read;
+use crate::admin_policy::AdminPolicySpec;
 use crate::calico::CalicoRule;
 use crate::cluster_policy::ClusterPolicySpec;
 use crate::erased;
@@ -24,7 +26,12 @@ pub fn closed_object(kind: PolicyObjectKind, value: &Value) -> Option<PolicyObje
         | PolicyObjectKind::StagedNetworkPolicy
         | PolicyObjectKind::StagedGlobalNetworkPolicy
         | PolicyObjectKind::Profile => close_calicos(spec, kind != PolicyObjectKind::Profile),
-        PolicyObjectKind::ClusterNetworkPolicy => close_clusters(spec),
+        PolicyObjectKind::ClusterNetworkPolicy => {
+            close_clusters::<ClusterPolicySpec>(spec, &json!({"tier": "Admin"}))
+        }
+        PolicyObjectKind::AdminNetworkPolicy | PolicyObjectKind::BaselineAdminNetworkPolicy => {
+            close_clusters::<AdminPolicySpec>(spec, &json!({}));
+        }
         PolicyObjectKind::AuthorizationPolicy => close_istios(spec),
         _ => return None,
     }
@@ -64,12 +71,15 @@ fn close_calicos(spec: &mut Value, has_types: bool) {
     }
 }
 
-/// Has such rules name a peer that nobody knows.
-fn close_clusters(spec: &mut Value) {
+/// Replaces the peers of such rules with an unknown one. `required` has the keys that only a `Spec` needs.
+fn close_clusters<Spec: DeserializeOwned>(spec: &mut Value, required: &Value) {
     for (key, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten() {
-            let alone = json!({"tier": "Admin", "priority": 0, "subject": {"namespaces": {}}, key: [rule]});
-            if erased::read::<ClusterPolicySpec, _>(alone).is_err() {
+            let common =
+                [("priority", json!(0)), ("subject", json!({"namespaces": {}})), (key, json!([rule]))];
+            let mut alone = required.as_object().cloned().unwrap_or_default();
+            alone.extend(common.map(|(key, value)| (key.to_owned(), value)));
+            if erased::read::<Spec, _>(Value::Object(alone)).is_err() {
                 *rule = json!({"action": rule.get("action"), peers: [{}]});
             }
         }

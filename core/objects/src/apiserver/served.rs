@@ -9,7 +9,7 @@ use crate::core_v1::PodObject;
 use crate::erased;
 use crate::label::MAX_LABELS;
 use crate::network::{ClusterNetwork, Spec};
-use crate::object::{Object, ObjectKind, ObjectReader};
+use crate::object::{Object, ObjectKind, ObjectReader, reason};
 use crate::policy::NetworkPolicy;
 
 /// Reads an object of a kind.
@@ -33,7 +33,7 @@ struct Served(Value);
 impl ObjectReader for Served {
     type Error = String;
     fn read<T: DeserializeOwned + Checked>(&self) -> Result<T, String> {
-        let object: T = erased::read(&self.0).map_err(|error| error.to_string())?;
+        let object: T = erased::read(&self.0).map_err(|error| reason(&error.to_string()))?;
         // Only the check for unsupported keys needs the text, and objects such as network sets can be large.
         let text = if T::UNSERVED.is_empty() { String::new() } else { self.0.to_string() };
         refusal(&object, &text).map_or(Ok(object), |remark| Err(remark.message))

@@ -13,6 +13,10 @@ use crate::network::ApiVersion;
 const HEALTH: &str = "tartan.dev/health";
 /// The first value of `knows` with that annotation. After a downgrade, the annotation is left over from the later release.
 const HEALTH_GENERATION: u32 = 4;
+/// The annotation with the node's address loans. Like the health, it needs no change of the CRD, which Helm does not upgrade.
+const LOANS: &str = "tartan.dev/address-loans";
+/// The first generation of agents that maintains this annotation.
+const LOANS_GENERATION: u32 = 5;
 
 /// What a node publishes of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +62,8 @@ impl NodeState {
         let mut metadata = KubeMeta::owned_by(node, node.name.clone()).about(spec.node.id);
         let health = spec.node.health.take().and_then(|health| serde_json::to_string(&health).ok());
         metadata.annotations.extend(health.map(|health| (HEALTH.to_owned(), health)));
+        let loans = spec.node.loans.take().and_then(|loans| serde_json::to_string(&loans).ok());
+        metadata.annotations.extend(loans.map(|loans| (LOANS.to_owned(), loans)));
         NodeState {
             api_version: ApiVersion::V1alpha1,
             kind: NodeStateKind::NodeState,
@@ -67,12 +73,14 @@ impl NodeState {
         }
     }
 
-    /// Returns the node, with the health that it has published.
+    /// Returns the node, with the health and the loans that it has published.
     pub fn node(&self) -> Node {
         let text =
             self.metadata.annotations.get(HEALTH).filter(|_| self.spec.node.knows >= HEALTH_GENERATION);
         let health = text.and_then(|text| serde_json::from_str(text).ok());
-        Node { health: health.map(HealthSummary::truncated).map(Box::new), ..self.spec.node.clone() }
+        let loans = self.metadata.annotations.get(LOANS).filter(|_| self.spec.node.knows >= LOANS_GENERATION);
+        let loans = loans.and_then(|text| serde_json::from_str(text).ok());
+        Node { health: health.map(HealthSummary::truncated).map(Box::new), loans, ..self.spec.node.clone() }
     }
 
     /// What Calico would have in an object of its own about the node; None if there is nothing to say.

@@ -21,9 +21,15 @@ pub(crate) struct Unserved {
     pub(crate) advice: &'static str,
 }
 
+impl Unserved {
+    fn differs(&self, value: &Value) -> bool {
+        !value.is_null() && !self.usual.contains(&value.to_string().as_str())
+    }
+}
+
 /// What Tartan does about a key that it does not serve as Calico does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Treatment {
+pub enum Treatment {
     /// It refuses the object: the network would differ from what the object says.
     Refused,
     /// It ignores the key.
@@ -66,7 +72,8 @@ pub(crate) trait Checked {
         None
     }
 
-    /// Returns what only an API server may leave of an object, when it drops the keys that its definition lacks.
+    /// Returns a mistake that is rejected only in files. An object in a store stays in force with it, because an earlier release
+    /// accepted it, or because an API server has dropped the keys that its definition lacks.
     fn not_in_files(&self) -> Mistake {
         None
     }
@@ -99,10 +106,7 @@ impl Places {
 
     /// The keys of this table that are written with a value that would need them.
     fn unserved(&self, table: &'static [Unserved], is_refused: bool) -> impl Iterator<Item = Remark> {
-        let is_needed = move |key: &&Unserved| {
-            let value = self.value(key.key).map(|it| it.value.to_string());
-            value.is_some_and(|value| value != "null" && !key.usual.contains(&value.as_str()))
-        };
+        let is_needed = move |key: &&Unserved| self.value(key.key).is_some_and(|it| key.differs(&it.value));
         let keys = table.iter().filter(move |key| (key.treatment == Treatment::Refused) == is_refused);
         let message = |key: &Unserved| format!("{} {}: {}", key.key, key.treatment.words(), key.advice);
         keys.filter(is_needed).map(move |key| self.remark(key.key, message(key)))
@@ -129,15 +133,31 @@ pub(crate) fn refusal_in_file<T: Checked>(object: &T, text: &str) -> Option<Rema
 
 /// Returns what has no effect, or another one than in Calico, in the text of an object of this kind.
 pub fn warnings(kind: ObjectKind, text: &str) -> Vec<Remark> {
-    let table = match kind {
+    match kind {
+        ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration) => templates(text),
+        ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) => felix_settings(text),
+        _ if unserved_keys(kind).is_empty() => Vec::new(),
+        _ => Places::read(text).unserved(unserved_keys(kind), false).collect(),
+    }
+}
+
+/// Returns what Tartan does about a key below `spec`, with advice. Returns `None` if nothing differs from Calico.
+pub fn difference(kind: ObjectKind, key: &str, value: &Value) -> Option<(Treatment, &'static str)> {
+    if kind == ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) {
+        return super::felix_settings::advice(key, value).map(|advice| (Treatment::Ignored, advice));
+    }
+    let unserved =
+        unserved_keys(kind).iter().find(|unserved| unserved.key == key && unserved.differs(value))?;
+    Some((unserved.treatment, unserved.advice))
+}
+
+fn unserved_keys(kind: ObjectKind) -> &'static [Unserved] {
+    match kind {
         ObjectKind::BgpConfiguration => BgpConfiguration::UNSERVED,
         ObjectKind::BgpPeer => BgpPeer::UNSERVED,
         ObjectKind::IpPool => IpPool::UNSERVED,
-        ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration) => return templates(text),
-        ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) => return felix_settings(text),
-        _ => return Vec::new(),
-    };
-    Places::read(text).unserved(table, false).collect()
+        _ => &[],
+    }
 }
 
 /// A remark on each setting of Felix that differs from Calico's default and has no effect.

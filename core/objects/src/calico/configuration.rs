@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::Cidr;
 
 use super::check::{Checked, Treatment, Unserved};
+use super::form::one_net;
 use super::{AsNumber, CommunityValue, Resource, RestartTime};
 use crate::meta::nullable;
 use crate::secret::PasswordSource;
@@ -56,6 +57,9 @@ pub struct BgpConfigurationSpec {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub service_load_balancer_ips: Vec<ServiceRange>,
+    /// `Disabled` makes nodes announce each load balancer's address instead of these ranges.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Aggregation::is_enabled")]
+    pub service_load_balancer_aggregation: Aggregation,
     /// Names for communities.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub communities: Vec<NamedCommunity>,
@@ -78,8 +82,6 @@ pub struct BgpConfigurationSpec {
     ignored_interfaces: Ignored,
     #[serde(skip_serializing)]
     program_cluster_routes: Ignored,
-    #[serde(skip_serializing)]
-    service_load_balancer_aggregation: Ignored,
     #[serde(rename = "localWorkloadPeeringIPV4", skip_serializing)]
     local_workload_peering_ipv4: Ignored,
     #[serde(rename = "localWorkloadPeeringIPV6", skip_serializing)]
@@ -94,8 +96,26 @@ pub struct BgpConfigurationSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceRange {
-    /// The range.
+    /// The range, or a single address.
+    #[serde(deserialize_with = "one_net")]
     pub cidr: Cidr,
+}
+
+/// Whether nodes announce the ranges of load balancers' addresses as a whole.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Aggregation {
+    /// They announce the ranges.
+    #[default]
+    Enabled,
+    /// They announce a host route for each Service.
+    Disabled,
+}
+
+impl Aggregation {
+    /// Returns true for `Enabled`.
+    pub fn is_enabled(&self) -> bool {
+        *self == Aggregation::Enabled
+    }
 }
 
 /// A name for a community.
@@ -113,6 +133,7 @@ pub struct NamedCommunity {
 #[serde(deny_unknown_fields)]
 pub struct PrefixAdvertisement {
     /// The prefix.
+    #[serde(deserialize_with = "one_net")]
     pub cidr: Cidr,
     /// The communities, by name or value.
     #[serde(default, deserialize_with = "nullable")]
@@ -173,12 +194,6 @@ impl Checked for BgpConfiguration {
             treatment: Treatment::Ignored,
             advice: "nodes listen on port 179; configure your routers to connect to that port, or to accept \
              connections from nodes",
-        },
-        Unserved {
-            key: "serviceLoadBalancerAggregation",
-            usual: &["\"Enabled\""],
-            treatment: Treatment::Refused,
-            advice: "nodes announce only whole ranges of serviceLoadBalancerIPs; set Enabled if that is acceptable",
         },
         Unserved {
             key: "localWorkloadPeeringIPV4",

@@ -1,4 +1,4 @@
-//! What is read of Calico's own configuration: the failsafe ports of nodes, and whether every node is a host endpoint.
+//! FelixConfiguration and KubeControllersConfiguration: the settings of Calico's own programs that Tartan reads.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -8,6 +8,8 @@ use super::check::Checked;
 use super::form::net;
 use super::{Resource, kind};
 
+const ON_REQUEST: &str = "RequestedServicesOnly";
+
 kind!(FelixConfigurationKind { FelixConfiguration });
 kind!(KubeControllersConfigurationKind { KubeControllersConfiguration });
 
@@ -16,7 +18,7 @@ pub type FelixConfiguration = Resource<FelixConfigurationKind, FelixSpec>;
 /// A KubeControllersConfiguration.
 pub type KubeControllersConfiguration = Resource<KubeControllersConfigurationKind, KubeControllersSpec>;
 
-/// The ports of host endpoints that no policy closes. Other keys are passed over.
+/// The settings of Felix that take effect. Other keys are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FelixSpec {
@@ -26,6 +28,17 @@ pub struct FelixSpec {
     /// Those that nodes may call; Calico's unless given.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failsafe_outbound_host_ports: Option<Vec<FailsafePort>>,
+    /// `Disabled` makes nodes forward packets to unused addresses in the Service ranges that they announce.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_loop_prevention: Option<String>,
+}
+
+impl FelixSpec {
+    /// Returns whether packets to unused Service addresses are dropped, or `None` if the object does not say.
+    pub fn prevents_service_loops(&self) -> Option<bool> {
+        let value = self.service_loop_prevention.as_deref().filter(|value| !value.is_empty())?;
+        Some(!value.eq_ignore_ascii_case("Disabled"))
+    }
 }
 
 /// A port that no policy closes.
@@ -42,12 +55,15 @@ pub struct FailsafePort {
     pub net: Option<Cidr>,
 }
 
-/// Whether every node is a host endpoint without an object that says so. Other keys are passed over.
+/// The settings of Calico's controllers that take effect. Other keys are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Value", into = "Value")]
 pub struct KubeControllersSpec {
     /// `controllers.node.hostEndpoint.autoCreate`, unless `createDefaultHostEndpoint` beside it is off.
     pub creates_host_endpoints: bool,
+    /// `controllers.loadBalancer.assignIPs` is `RequestedServicesOnly`: a Service gets a LoadBalancer address only if it has
+    /// Calico's class or one of its annotations.
+    pub assigns_only_on_request: bool,
 }
 
 fn tcp() -> ProtocolNumber {
@@ -70,14 +86,19 @@ impl From<Value> for KubeControllersSpec {
         };
         let creates_host_endpoints =
             says("autoCreate", "Enabled") && !says("createDefaultHostEndpoint", "Disabled");
-        KubeControllersSpec { creates_host_endpoints }
+        let assigns = written.pointer("/controllers/loadBalancer/assignIPs").and_then(Value::as_str);
+        KubeControllersSpec { creates_host_endpoints, assigns_only_on_request: assigns == Some(ON_REQUEST) }
     }
 }
 
 impl From<KubeControllersSpec> for Value {
     fn from(spec: KubeControllersSpec) -> Value {
         let word = if spec.creates_host_endpoints { "Enabled" } else { "Disabled" };
-        json!({"controllers": {"node": {"hostEndpoint": {"autoCreate": word}}}})
+        let node = json!({"hostEndpoint": {"autoCreate": word}});
+        match spec.assigns_only_on_request {
+            true => json!({"controllers": {"node": node, "loadBalancer": {"assignIPs": ON_REQUEST}}}),
+            false => json!({"controllers": {"node": node}}),
+        }
     }
 }
 

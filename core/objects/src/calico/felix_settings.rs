@@ -34,27 +34,30 @@ const DEFAULTS: [(&str, &str); 30] = [
     // Calico itself writes this value into the object `default`.
     ("reportingInterval", "\"0s\""),
     ("serviceLoopPrevention", "\"Drop\""),
+    // Not a default, but it takes effect.
+    ("serviceLoopPrevention", "\"Disabled\""),
     ("usageReportingEnabled", "true"),
-    ("vxlanPort", "4789"),
     ("vxlanVNI", "4096"),
     ("wireguardListeningPort", "51820"),
 ];
 
 /// Replacements, by the prefix of a setting's name.
-const ADVICE: [(&str, &str); 13] = [
+const ADVICE: [(&str, &str); 15] = [
     ("failsafe", "did you mean failsafeInboundHostPorts or failsafeOutboundHostPorts?"),
     ("wireguard", "set `encryption: required` in the ClusterNetwork"),
     ("ipsec", "set `encryption: required` in the ClusterNetwork"),
     ("defaultEndpointToHostAction", "set `egressToNode` in the ClusterNetwork, and write a HostEndpoint"),
     ("policySyncPathPrefix", "set `serviceMesh: true` in the ClusterNetwork"),
     ("iptablesFilterDenyAction", "denied packets are always dropped"),
+    ("serviceLoopPrevention", "packets to unused Service addresses are dropped without a reply"),
     ("workloadSourceSpoofing", "a pod can only send from its own addresses"),
     ("externalNodes", "tunnels accept packets from the cluster's nodes only"),
+    ("vxlanPort", "nodes use UDP port 8472, unless the ClusterNetwork sets `vxlan.port`"),
     ("vxlan", "set `paths` and `vxlan` in the ClusterNetwork"),
     ("ipip", "set `paths` in the ClusterNetwork"),
     ("prometheus", "set `metrics_listen` in tartand.toml"),
     ("logSeverity", "set `log` in tartand.toml"),
-    ("flowLogs", "`tartan denied` lists denied connections"),
+    ("flowLogs", "set `flowLog: true` in the ClusterNetwork, and run `tartan flows`"),
 ];
 
 /// Returns the replacement for a setting; None if it takes effect, or has Calico's default value.
@@ -71,5 +74,8 @@ pub(super) fn advice(key: &str, value: &Value) -> Option<&'static str> {
         return None;
     }
     let known = ADVICE.iter().find(|(begin, _)| key.starts_with(begin));
-    Some(known.map_or("Tartan reads only the failsafe ports of a FelixConfiguration", |(_, advice)| advice))
+    Some(known.map_or(
+        "Tartan reads only the failsafe ports and serviceLoopPrevention of a FelixConfiguration",
+        |(_, advice)| advice,
+    ))
 }

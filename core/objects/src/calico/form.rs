@@ -98,6 +98,11 @@ pub(crate) fn nets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Cidr>, D::E
     Ok(nets.unwrap_or_default().into_iter().map(|Net(net)| net).collect())
 }
 
+/// Reads a range that must be given.
+pub(super) fn one_net<'de, D: Deserializer<'de>>(from: D) -> Result<Cidr, D::Error> {
+    Net::deserialize(from).map(|Net(net)| net)
+}
+
 /// Reads a range; `null` and an empty text stand for none.
 pub(super) fn net<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Cidr>, D::Error> {
     let text: Option<String> = Option::deserialize(from)?;

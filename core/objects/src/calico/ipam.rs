@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{AddressError, Cidr};
+use tartan_model::{AddressError, Cidr, InterfaceAddress};
 
 use super::check::Checked;
 use super::{GLOBAL, Resource};
@@ -44,7 +44,7 @@ impl FromStr for ReservedRange {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         match text.parse::<IpAddr>() {
             Ok(address) => Ok(ReservedRange(Cidr::host(address))),
-            Err(_) => text.parse().map(ReservedRange),
+            Err(_) => Ok(ReservedRange(text.parse::<InterfaceAddress>()?.network())),
         }
     }
 }
@@ -71,7 +71,7 @@ pub enum IpamConfigurationKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IpamConfigurationSpec {
-    /// Whether pods get addresses only from blocks of their own node. Tartan's nodes always do so.
+    /// Whether pods get addresses only from blocks of their own node. Otherwise nodes borrow addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strict_affinity: Option<bool>,
     /// Whether nodes get new blocks when they need them; they do unless given.

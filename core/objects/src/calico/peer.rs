@@ -1,5 +1,7 @@
 //! BGPPeer: which nodes speak with which routers, or with which other nodes.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use tartan_model::{Name, NodeName};
 
@@ -42,7 +44,7 @@ pub struct BgpPeerSpec {
     /// Where the password of the sessions is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<PasswordSource>,
-    /// How many links the peer is away, which packets prove by their TTL (RFC 5082); it is 1.
+    /// The maximum number of links to the peer, which its packets prove by their TTL (RFC 5082).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_security: Option<u8>,
     /// How long the peer keeps a node's routes while its agent restarts.
@@ -60,6 +62,12 @@ pub struct BgpPeerSpec {
     /// Whether peers that are nodes speak with the selected nodes because of this object, too; they do unless given.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reverse_peering: Option<ReversePeering>,
+    /// How often a node's own AS may be in the AS path of the peer's routes. Default: 0.
+    #[serde(rename = "numAllowedLocalASNumbers", skip_serializing_if = "Option::is_none")]
+    pub num_allowed_local_as_numbers: Option<u32>,
+    /// The gateway through which nodes reach `peerIP`. They add a host route for it.
+    #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
+    pub reachable_by: Option<IpAddr>,
     #[serde(skip_serializing)]
     source_address: Ignored,
     #[serde(skip_serializing)]
@@ -68,10 +76,6 @@ pub struct BgpPeerSpec {
     local_as_number: Ignored,
     #[serde(skip_serializing)]
     local_workload_selector: Ignored,
-    #[serde(rename = "numAllowedLocalASNumbers", skip_serializing)]
-    num_allowed_local_as_numbers: Ignored,
-    #[serde(skip_serializing)]
-    reachable_by: Ignored,
 }
 
 /// Who sets up the other side of a session between nodes.
@@ -115,29 +119,22 @@ impl Checked for BgpPeer {
             treatment: Treatment::Refused,
             advice: "nodes do not speak BGP with pods; remove this BGPPeer",
         },
-        Unserved {
-            key: "numAllowedLocalASNumbers",
-            usual: &["0"],
-            treatment: Treatment::Refused,
-            advice: "nodes drop routes with their own AS in the AS path; configure `as-override` on the router",
-        },
-        Unserved {
-            key: "reachableBy",
-            usual: &["\"\""],
-            treatment: Treatment::Refused,
-            advice: "add the route to the peer on the nodes yourself, and remove this key",
-        },
     ];
 
     fn mistake(&self) -> Option<(&'static str, String)> {
         let BgpPeerSpec { node, node_selector, peer_ip, as_number, peer_selector, ttl_security, .. } =
             &self.spec;
+        let is_of_family =
+            |gateway: IpAddr| peer_ip.is_some_and(|PeerAddress(peer)| peer.is_ipv4() == gateway.is_ipv4());
         let (key, reason) = match (peer_ip, as_number, peer_selector) {
             _ if node.is_some() && node_selector.is_some() => {
                 ("nodeSelector", "set either node or nodeSelector, not both")
             }
-            _ if ttl_security.is_some_and(|links| links != 1) => {
-                ("ttlSecurity", "only 1 is supported, for directly connected peers")
+            _ if *ttl_security == Some(0) => {
+                ("ttlSecurity", "write the number of links to the peer, at least 1")
+            }
+            _ if self.spec.reachable_by.is_some_and(|gateway| !is_of_family(gateway)) => {
+                ("reachableBy", "reachableBy needs a peerIP of the same address family")
             }
             (None, _, None) => ("name", "no peer is specified: set peerIP with asNumber, or peerSelector"),
             (Some(_), _, Some(_)) => ("peerSelector", "set either peerIP or peerSelector, not both"),

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tartan_model::{Name, Order};
 
 use super::check::{Checked, Mistake};
-use super::rule::mistake_in_rules;
+use super::rule::{hazard_in_rules, mistake_in_rules};
 use super::{CalicoRule, NamespacedResource, ObjectSelector, Resource, kind};
 use crate::label::LabelSelector;
 use crate::meta::nullable;
@@ -222,11 +222,19 @@ impl Checked for CalicoNetworkPolicy {
     fn mistake(&self) -> Mistake {
         self.spec.mistake(false, false)
     }
+
+    fn not_in_files(&self) -> Mistake {
+        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    }
 }
 
 impl Checked for GlobalNetworkPolicy {
     fn mistake(&self) -> Mistake {
         self.spec.mistake(true, false)
+    }
+
+    fn not_in_files(&self) -> Mistake {
+        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 }
 
@@ -234,11 +242,19 @@ impl Checked for StagedNetworkPolicy {
     fn mistake(&self) -> Mistake {
         self.spec.mistake(false, true)
     }
+
+    fn not_in_files(&self) -> Mistake {
+        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
+    }
 }
 
 impl Checked for StagedGlobalNetworkPolicy {
     fn mistake(&self) -> Mistake {
         self.spec.mistake(true, true)
+    }
+
+    fn not_in_files(&self) -> Mistake {
+        hazard_in_rules(&self.spec.ingress, &self.spec.egress)
     }
 }
 

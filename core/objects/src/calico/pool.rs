@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, Path, Pool, PoolAccess, PoolError};
 
-use super::check::{Checked, Treatment, Unserved};
+use super::check::{Checked, Mistake, Treatment, Unserved};
 use super::{ObjectSelector, Resource};
 use crate::meta::nullable;
 use crate::network::Preset;
@@ -39,7 +39,7 @@ pub struct IpPoolSpec {
     /// Whether traffic that leaves the cluster takes the node's address.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "std::ops::Not::not")]
     pub nat_outgoing: bool,
-    /// Whether no pod gets an address from it any more.
+    /// Whether no pod or Service gets an address from it any more. Traffic to its range is not masqueraded.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "std::ops::Not::not")]
     pub disabled: bool,
     /// Whether nodes do not announce its blocks to routers outside.
@@ -105,6 +105,11 @@ impl IpPoolSpec {
         self.allowed_uses.is_empty() || self.allowed_uses.contains(&AllowedUse::Workload)
     }
 
+    /// Returns its range if Services of type LoadBalancer can have addresses from it.
+    pub fn load_balancer_range(&self) -> Option<Cidr> {
+        self.cidr.filter(|_| self.allowed_uses.contains(&AllowedUse::LoadBalancer) && !self.is_for_pods())
+    }
+
     /// Returns which pods get addresses from it on a node that is selected, or is not.
     pub fn access(&self, is_selected: bool) -> PoolAccess {
         let is_manual = self.assignment_mode == Some(AssignmentMode::Manual);
@@ -132,7 +137,14 @@ impl IpPoolSpec {
 
     fn cut(&self, cidr: Cidr) -> Result<Pool, PoolError> {
         let block_size = self.block_size.or(Preset::Calico.block_size(cidr.family()));
-        Pool::new(cidr, block_size)?.usable()
+        Pool::routed(cidr, block_size.unwrap_or(cidr.length()))?.usable()
+    }
+}
+
+impl IpPool {
+    /// Returns why `apply` would reject this pool, which a store may hold all the same.
+    pub fn hazard(&self) -> Option<String> {
+        self.not_in_files().map(|(_, reason)| reason)
     }
 }
 
@@ -142,17 +154,31 @@ impl Checked for IpPool {
             key: "ipipMode",
             usual: &["\"Never\""],
             treatment: Treatment::Replaced,
-            advice: "nodes use VXLAN instead, which needs UDP port 8472 (spec.vxlan.port) between them and 30 more bytes per packet",
+            advice: "nodes use VXLAN instead, which needs UDP port 8472 (or spec.vxlan.port, if set) between them and 30 more bytes per packet",
         },
         Unserved {
             key: "allowedUses",
-            usual: &["[]", "[\"Workload\"]", "[\"Workload\",\"Tunnel\"]", "[\"Tunnel\",\"Workload\"]"],
+            usual: &[
+                "[]",
+                "[\"Workload\"]",
+                "[\"Workload\",\"Tunnel\"]",
+                "[\"Tunnel\",\"Workload\"]",
+                "[\"LoadBalancer\"]",
+            ],
             treatment: Treatment::Replaced,
-            advice: "only pods get addresses, and only from pools that allow Workload",
+            advice: "nodes take their tunnel addresses from the pools that allow Workload, and those pools give no addresses to Services",
         },
     ];
 
-    fn mistake(&self) -> Option<(&'static str, String)> {
+    fn not_in_files(&self) -> Mistake {
+        let uses = &self.spec.allowed_uses;
+        let is_mixed =
+            uses.contains(&AllowedUse::LoadBalancer) && uses.iter().any(|it| *it != AllowedUse::LoadBalancer);
+        let reason = "a pool for LoadBalancer addresses cannot have other uses; create a separate pool";
+        is_mixed.then(|| ("allowedUses", reason.into()))
+    }
+
+    fn mistake(&self) -> Mistake {
         let spec = &self.spec;
         let Some(cidr) = spec.cidr else {
             return Some(("name", "the pool has no address range: set cidr".into()));
@@ -160,6 +186,10 @@ impl Checked for IpPool {
         let has_tunnel = |mode: Option<TunnelMode>| mode.is_some_and(|mode| mode != TunnelMode::Never);
         if has_tunnel(spec.vxlan_mode) && has_tunnel(spec.ipip_mode) {
             return Some(("ipipMode", "set either vxlanMode or ipipMode, not both".into()));
+        }
+        // No node takes a block from such a pool, so any range is valid.
+        if spec.disabled || !spec.is_for_pods() {
+            return None;
         }
         let error = spec.cut(cidr).err()?;
         let is_of_size = matches!(error, PoolError::BlockSize { .. }) && spec.block_size.is_some();

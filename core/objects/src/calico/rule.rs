@@ -179,6 +179,22 @@ impl CalicoRule {
         }
     }
 
+    /// Returns true if the rule's conditions on the address family contradict each other, so that it matches nothing.
+    fn has_no_family(&self) -> bool {
+        let allows = |family: Family| {
+            let icmp_of_other = ProtocolNumber(if family == Family::Ipv4 { ICMP[1] } else { ICMP[0] });
+            let has_addresses = |end: &EntityRule| {
+                (end.nets.is_empty() || end.nets.iter().any(|net| net.family() == family))
+                    && !end.not_nets.contains(&Cidr::everything(family))
+            };
+            self.ip_version.is_none_or(|version| version == family)
+                && self.protocol != Some(icmp_of_other)
+                && has_addresses(&self.source)
+                && has_addresses(&self.destination)
+        };
+        !Family::ALL.into_iter().any(allows)
+    }
+
     /// Returns what does not go together in a rule of this direction.
     pub(crate) fn mistake(&self, direction: Direction) -> Option<&'static str> {
         let protocol = self.protocol.map(|ProtocolNumber(number)| number);
@@ -225,6 +241,15 @@ pub(super) fn mistake_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) ->
             Some((key, format!("{key}[{at}]: {}", rule.mistake(direction)?)))
         };
         rules.iter().enumerate().find_map(mistake)
+    })
+}
+
+/// Returns the first of these rules that can match no packet. Calico rejects it, because it seems to protect something.
+pub(super) fn hazard_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
+    [("ingress", ingress), ("egress", egress)].into_iter().find_map(|(key, rules)| {
+        let at = rules.iter().position(CalicoRule::has_no_family)?;
+        let reason = "the rule can match nothing, because its ipVersion, protocol, nets and notNets have no address family in common";
+        Some((key, format!("{key}[{at}]: {reason}")))
     })
 }
 

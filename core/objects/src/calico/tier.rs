@@ -28,7 +28,27 @@ impl Default for TierSpec {
     }
 }
 
+/// The order and default action of the built-in tiers.
+const BUILT_IN: [(&str, u32, RuleAction); 3] = [
+    ("kube-admin", 1_000, RuleAction::Pass),
+    ("default", 1_000_000, RuleAction::Deny),
+    ("kube-baseline", 10_000_000, RuleAction::Pass),
+];
+
 impl Checked for Tier {
+    fn not_in_files(&self) -> Mistake {
+        let (name, order, action) =
+            BUILT_IN.into_iter().find(|(name, ..)| *name == self.metadata.name.as_str())?;
+        // Calico before 3.29 exports the tier `default` without an order.
+        let has_order = self.spec.order == Order::from(f64::from(order))
+            || name == "default" && self.spec.order == Order::LAST;
+        let key = if has_order { "defaultAction" } else { "order" };
+        let reason = format!(
+            "the built-in tier {name} must have order {order} and defaultAction {action:?}; create another tier"
+        );
+        (!has_order || self.spec.default_action != action).then_some((key, reason))
+    }
+
     fn mistake(&self) -> Mistake {
         let is_wrong = !matches!(self.spec.default_action, RuleAction::Deny | RuleAction::Pass);
         is_wrong.then(|| ("defaultAction", "a tier's default action must be Deny or Pass".into()))

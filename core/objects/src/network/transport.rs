@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tartan_model::{Encryption, Path};
 
-use super::{FastPath, Network, Spec};
+use super::{FastPath, Network, NodeSourceAddress, Spec};
 
 /// What release 0.1.0 would refuse in a ClusterNetwork. Where agents of that release may read the network, this is kept beside it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,9 @@ pub struct Transport {
     /// `spec.flowLog`.
     #[serde(default, rename = "flowLog", skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<bool>,
+    /// `spec.nodeSourceAddress`.
+    #[serde(default, rename = "nodeSourceAddress", skip_serializing_if = "Option::is_none")]
+    pub node_source_address: Option<NodeSourceAddress>,
 }
 
 impl Transport {
@@ -36,6 +39,7 @@ impl Transport {
             service_mesh: spec.service_mesh.take(),
             fast_path: spec.fast_path.take(),
             flow_log: spec.flow_log.take(),
+            node_source_address: spec.node_source_address.take(),
         };
         spec.paths = spec.paths.take().or_else(|| transport.other_paths());
         (transport != Transport::default()).then_some(transport)
@@ -50,6 +54,7 @@ impl Transport {
         spec.service_mesh = self.service_mesh.or(spec.service_mesh);
         spec.fast_path = self.fast_path.or(spec.fast_path);
         spec.flow_log = self.flow_log.or(spec.flow_log);
+        spec.node_source_address = self.node_source_address.or(spec.node_source_address);
     }
 
     /// The network with what was taken out of it. An agent of release 0.1.0 may have changed its paths since: then those hold.
@@ -62,6 +67,7 @@ impl Transport {
             service_mesh: self.service_mesh.unwrap_or(network.service_mesh),
             fast_path: self.fast_path.unwrap_or(network.fast_path),
             flow_log: self.flow_log.unwrap_or(network.flow_log),
+            node_source_address: self.node_source_address.unwrap_or(network.node_source_address),
             ..network
         }
     }

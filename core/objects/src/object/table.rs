@@ -5,9 +5,10 @@
 use super::define::object_kinds;
 use super::kind::KindInfo;
 use crate::network::API_VERSION as TARTAN;
-use crate::{calico, cluster_policy, core_v1, istio, network, policy, service};
+use crate::{admin_policy, calico, cluster_policy, core_v1, istio, network, policy, service};
 
 pub(super) const CALICO: &str = "projectcalico.org/v3";
+const ADMIN_POLICIES: &str = "policy.networking.k8s.io/v1alpha1";
 const CLUSTER_POLICIES: &str = "policy.networking.k8s.io/v1alpha2";
 const CORE: &str = "v1";
 const ISTIO: &str = "security.istio.io/v1";
@@ -132,6 +133,16 @@ object_kinds! {
         ClusterNetworkPolicy(cluster_policy::ClusterNetworkPolicy) {
             name: "ClusterNetworkPolicy", api_version: CLUSTER_POLICIES, plural: "clusternetworkpolicies", prefix: "clusternetworkpolicy/",
             is_namespaced: false, generation: 1, words: &["clusternetworkpolicy", "clusternetworkpolicies", "cnp"],
+        }
+        /// The predecessor of a ClusterNetworkPolicy in the tier `Admin`.
+        AdminNetworkPolicy(admin_policy::AdminNetworkPolicy) {
+            name: "AdminNetworkPolicy", api_version: ADMIN_POLICIES, plural: "adminnetworkpolicies", prefix: "adminnetworkpolicy/",
+            is_namespaced: false, generation: 5, words: &["adminnetworkpolicy", "adminnetworkpolicies", "anp"],
+        }
+        /// The predecessor of a ClusterNetworkPolicy in the tier `Baseline`.
+        BaselineAdminNetworkPolicy(admin_policy::BaselineAdminNetworkPolicy) {
+            name: "BaselineAdminNetworkPolicy", api_version: ADMIN_POLICIES, plural: "baselineadminnetworkpolicies", prefix: "baselineadminnetworkpolicy/",
+            is_namespaced: false, generation: 5, words: &["baselineadminnetworkpolicy", "baselineadminnetworkpolicies", "banp"],
         }
         /// A Kubernetes Service, which policy rules can name.
         Service(service::Service) {

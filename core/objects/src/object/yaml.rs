@@ -75,8 +75,12 @@ impl AliasBudget {
 /// Names no place: the parser may report the line before.
 const TAB: &str = "a line is indented with a tab; use spaces";
 
+const NO_DNS_NAMES: &str = "rules by DNS name are not supported yet; list the addresses in `nets`";
+
 /// What the parser says in words of its own library, by how it begins, and what a person is told instead.
-const REASONS: [(&str, &str); 22] = [
+const REASONS: [(&str, &str); 24] = [
+    ("unknown field `domains`", NO_DNS_NAMES),
+    ("unknown field `allowedEgressDomains`", NO_DNS_NAMES),
     (
         "alias references unknown anchor",
         "this YAML alias refers to another object in the list; replace it with the value",

@@ -171,7 +171,7 @@ fn a_pool_for_services_or_tunnels_is_none_for_pods() {
     assert_eq!(
         remarks("ipipMode: Always"),
         [
-            "ipipMode works differently: nodes use VXLAN instead, which needs UDP port 8472 (spec.vxlan.port) between them and 30 more bytes per packet"
+            "ipipMode works differently: nodes use VXLAN instead, which needs UDP port 8472 (or spec.vxlan.port, if set) between them and 30 more bytes per packet"
         ]
     );
 }

@@ -8,6 +8,7 @@ use tartan_api::explain::{Explain, Party as PartyRef, Place, RuleName};
 use tartan_model::{Cidr, Family, Name, PolicyName};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
+use tartan_objects::endpoint::automatic_host_labels;
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
@@ -22,7 +23,7 @@ use crate::form::{Endpoint, Kind, NamedPort, PolicyId};
 use crate::request::{Certificate, NormalizedRequest, ProxyRequest};
 use crate::rulebook::{Rulebook, has_http_rules, host_endpoint};
 
-/// Manifests give pods and nodes no addresses, so synthetic ones are counted up from these bases. Both lie in reserved
+/// Pods and nodes without addresses in the manifests get synthetic ones, which are counted up from these bases. Both lie in reserved
 /// ranges: 240.0.0.0/4 (RFC 1112, section 4) and 100::/64 (RFC 6666).
 const SYNTHETIC_BASES: (u32, u128) = (0xf000_0000, 0x0100 << 112);
 /// API version of the Gateway kind. An Istio waypoint is declared as a Gateway.
@@ -35,6 +36,8 @@ pub struct OfflineCluster {
     sources: BTreeMap<PolicyId, Source>,
     /// The label keys that occur on any host endpoint.
     host_labels: BTreeSet<String>,
+    /// The pods' address ranges, as far as the manifests name them.
+    pools: Vec<Cidr>,
 }
 
 /// The reason why a connection between two parties cannot be evaluated.
@@ -65,6 +68,7 @@ impl OfflineCluster {
             parties: Vec::new(),
             sources: BTreeMap::new(),
             host_labels: BTreeSet::new(),
+            pools: pools_of(objects),
         };
         site.book.set_service_mesh(has_service_mesh(objects));
         let (mut pods, mut nodes) = (BTreeMap::new(), Nodes::default());
@@ -79,7 +83,8 @@ impl OfflineCluster {
         }
         let mut numbers = 1..;
         for (name, pod) in pods {
-            site.add_pod(name, pod, synthetic_addresses(numbers.next()));
+            let known = Some(pod.status.addresses.clone()).filter(|addresses| !addresses.is_empty());
+            site.add_pod(name, pod, known.unwrap_or_else(|| synthetic_addresses(numbers.next())));
         }
         for (name, own) in &mut nodes.addresses {
             if own.is_empty() {
@@ -89,7 +94,14 @@ impl OfflineCluster {
             site.parties.push(Party { name, addresses: own.clone(), node });
         }
         let own: Vec<IpAddr> = nodes.addresses.values().flatten().copied().collect();
-        site.book.set_pools(&synthetic_pools(), &own);
+        let of_pods = site.parties.iter().filter(|party| party.node.is_none()).flat_map(|pod| &pod.addresses);
+        let pools: Vec<Cidr> = of_pods.copied().map(Cidr::host).chain(synthetic_pools()).collect();
+        site.book.set_pools(&pools, &own);
+        let with_labels = |(name, addresses): (&&str, &Vec<IpAddr>)| {
+            let labels = nodes.labels.get(name).copied().cloned().unwrap_or_default();
+            ((*name).to_owned(), labels, addresses.clone())
+        };
+        site.book.set_nodes(nodes.addresses.iter().map(with_labels).collect());
         site.add_hosts(objects, &nodes);
         let by_address = site.host_endpoints_by_address(objects);
         site.book.set_enforcing_hosts(by_address);
@@ -98,7 +110,10 @@ impl OfflineCluster {
             let (name, addresses) = (address.to_string(), vec![address]);
             Party { name, addresses, node: None }
         };
-        let samples: Vec<Party> = site.book.sample_addresses().into_iter().map(sample).collect();
+        let is_unused =
+            |address: &IpAddr| !site.parties.iter().any(|party| party.addresses.contains(address));
+        let samples: Vec<Party> =
+            site.book.sample_addresses().into_iter().filter(is_unused).map(sample).collect();
         site.parties.extend(samples);
         site
     }
@@ -122,6 +137,11 @@ impl OfflineCluster {
     /// # Errors
     /// Fails if the client or the server is unknown, or if they have no address family in common.
     pub fn explain(&self, asked: &Explain) -> Result<Explanation, UnknownParty> {
+        Ok(explain(&self.book, asked, self.ends(asked)?))
+    }
+
+    /// Returns the addresses of the client and the server.
+    fn ends(&self, asked: &Explain) -> Result<(IpAddr, IpAddr), UnknownParty> {
         let (sources, targets) = (self.addresses(&asked.source)?, self.addresses(&asked.destination)?);
         let is_wanted = |family: &Family| asked.family.is_none_or(|only| only == *family);
         let pair = |family: Family| {
@@ -129,13 +149,52 @@ impl OfflineCluster {
             of(&sources).zip(of(&targets))
         };
         let none = || UnknownParty::NoCommonFamily(asked.source.clone(), asked.destination.clone());
-        let (client, server) = Family::ALL.into_iter().filter(is_wanted).find_map(pair).ok_or_else(none)?;
-        let flow = Flow::from_query(asked, client, server);
-        let Some(request) = &asked.http else { return Ok(self.book.explain(&flow)) };
-        let engine = self.book.engine();
-        let by_istio = engine.endpoints_at(server).any(|(_, endpoint)| engine.has_istio_proxy(endpoint));
-        let call = ProxyRequest { http: Some(NormalizedRequest::from(request)), by_istio };
-        Ok(self.book.explain_request(&flow, &Certificate::None, &call))
+        Family::ALL.into_iter().filter(is_wanted).find_map(pair).ok_or_else(none)
+    }
+
+    /// Returns a pod of a connection whose address the manifests do not give, if the verdict depends on that address.
+    pub fn unknown_address(&self, asked: &Explain) -> Option<&str> {
+        let (client, server) = self.ends(asked).ok()?;
+        let verdict = explain(&self.book, asked, (client, server)).verdict;
+        let of_pools = self.pools.iter().filter_map(|pool| pool.nth(2));
+        let samples = self.book.sample_addresses().into_iter().chain(of_pools).filter(|address| {
+            address.is_ipv4() == client.is_ipv4()
+                && self.may_be_pod(*address)
+                && self.book.engine().endpoints_at(*address).next().is_none()
+        });
+        let samples: Vec<IpAddr> = samples.collect();
+        let is_synthetic = |address: &IpAddr| synthetic_pools().iter().any(|pool| pool.contains(*address));
+        [client, server].into_iter().filter(|end| is_synthetic(end) && !samples.is_empty()).find_map(
+            |unknown| {
+                let pod = self
+                    .parties
+                    .iter()
+                    .find(|party| party.node.is_none() && party.addresses.contains(&unknown))?;
+                let endpoint = self.book.engine().endpoint(&pod.name)?;
+                let mut book = self.book.clone();
+                let changes_verdict = |sample: &IpAddr| {
+                    book.set_endpoint(
+                        &pod.name,
+                        Some(Endpoint { addresses: vec![*sample], ..endpoint.clone() }),
+                    );
+                    book.settle();
+                    let [client, server] =
+                        [client, server].map(|end| if end == unknown { *sample } else { end });
+                    explain(&book, asked, (client, server)).verdict != verdict
+                };
+                samples.iter().any(changes_verdict).then_some(pod.name.as_str())
+            },
+        )
+    }
+
+    /// Returns true if a pod could have an address. If the manifests name no pools, any private address is possible.
+    fn may_be_pod(&self, address: IpAddr) -> bool {
+        match address {
+            _ if !self.pools.is_empty() => self.pools.iter().any(|pool| pool.contains(address)),
+            // 100.64.0.0/10 is the shared address space of RFC 6598.
+            IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..=127, ..]),
+            IpAddr::V6(address) => address.is_unique_local(),
+        }
     }
 
     /// Returns a rule's name and the file location of its policy.
@@ -219,7 +278,7 @@ impl OfflineCluster {
                     profiles: vec![profile],
                     ports: Vec::new(),
                 };
-                self.add_host(&name, &spec, labels, nodes);
+                self.add_host(&name, &spec, &automatic_host_labels((*labels).clone()), nodes);
             }
         }
     }
@@ -284,6 +343,29 @@ impl<'a> Nodes<'a> {
             _ => {}
         }
     }
+}
+
+fn explain(book: &Rulebook<String>, asked: &Explain, (client, server): (IpAddr, IpAddr)) -> Explanation {
+    let flow = Flow::from_query(asked, client, server);
+    let Some(request) = &asked.http else { return book.explain(&flow) };
+    let engine = book.engine();
+    let by_istio = engine.endpoints_at(server).any(|(_, endpoint)| engine.has_istio_proxy(endpoint));
+    let call = ProxyRequest { http: Some(NormalizedRequest::from(request)), by_istio };
+    book.explain_request(&flow, &Certificate::None, &call)
+}
+
+/// Returns the ranges of the IPPools for pods, and of the ClusterNetworks.
+fn pools_of(objects: &[Object]) -> Vec<Cidr> {
+    let ranges = |object: &Object| match object {
+        Object::IpPool(pool) => {
+            pool.spec.cidr.filter(|_| pool.spec.is_for_pods() && !pool.spec.disabled).into_iter().collect()
+        }
+        Object::ClusterNetwork(network) => {
+            network.resolve().map(|network| network.ranges().collect()).unwrap_or_default()
+        }
+        _ => Vec::new(),
+    };
+    objects.iter().flat_map(ranges).collect()
 }
 
 /// Returns true if rules may match HTTP requests. A ClusterNetwork object decides this. Without one, the service mesh

@@ -86,9 +86,8 @@ pub(super) fn tier_of(object: &PolicyObject) -> Option<&str> {
         PolicyObject::GlobalNetworkPolicy(policy) => tier_or_default(policy.spec.tier.as_ref()),
         PolicyObject::StagedGlobalNetworkPolicy(policy) => tier_or_default(policy.spec.tier.as_ref()),
         PolicyObject::StagedKubernetesNetworkPolicy(_) => Tier::DEFAULT,
-        PolicyObject::ClusterNetworkPolicy(policy) => cluster_policy::tier_of(&policy.spec),
         PolicyObject::AuthorizationPolicy(policy) => authorization::tier_of(&policy.spec)?,
-        _ => return None,
+        other => cluster_policy::tier_of(other.cluster_policy()?),
     })
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_model::{Name, ObjectName};
 use tartan_objects::call::CallMatch;
-use tartan_objects::object::{PolicyObject, PolicyObjectKind};
+use tartan_objects::object::PolicyObjectKind;
 
 use super::Rulebook;
 use crate::cluster_policy;
@@ -29,6 +29,8 @@ pub enum PolicyWarning {
         /// Up to 20 local pods that the policy selects but that have no proxy to enforce these rules.
         pods_without_proxy: Vec<String>,
     },
+    /// A stored object is in force although Calico would reject it.
+    Hazard { object: PolicyId, reason: String },
     /// A local host endpoint refers to a profile that does not exist. A missing profile denies all traffic.
     MissingProfile { endpoint: String, profile: Name },
     /// A policy has rules with unsupported fields. These rules fail closed: they allow nothing, or deny everything.
@@ -70,8 +72,7 @@ impl<K: Key> Rulebook<K> {
             is_closed.then(|| PolicyWarning::FailsClosed { policy: policy.id.clone(), rules })
         });
         let closed = self.objects.iter().filter_map(|((kind, name), object)| {
-            let PolicyObject::ClusterNetworkPolicy(policy) = object.as_ref() else { return None };
-            let rules = cluster_policy::count_unsupported_rules(&policy.spec);
+            let rules = cluster_policy::count_unsupported_rules(object.cluster_policy()?);
             (rules > 0).then(|| PolicyWarning::FailsClosed { policy: PolicyId::of(*kind, name), rules })
         });
         let no_profile = self.hosts.values().filter(|host| host.local).flat_map(|host| {
@@ -82,7 +83,16 @@ impl<K: Key> Rulebook<K> {
                 profile: profile.clone(),
             })
         });
-        no_tier.chain(request_rules).chain(istio_only).chain(closed).chain(no_profile).collect()
+        let hazards = self.objects.iter().filter_map(|((kind, name), object)| {
+            Some(PolicyWarning::Hazard { reason: object.hazard()?, object: PolicyId::of(*kind, name) })
+        });
+        no_tier
+            .chain(request_rules)
+            .chain(istio_only)
+            .chain(closed)
+            .chain(hazards)
+            .chain(no_profile)
+            .collect()
     }
 
     /// Returns true if a policy has an ingress rule that matches on the client's service account.

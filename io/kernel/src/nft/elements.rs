@@ -50,7 +50,7 @@ fn encode_element(member: &ElementValue) -> Attributes {
         ElementValue::Masquerade(from, to)
         | ElementValue::NoMasquerade(from, to)
         | ElementValue::CrossNetwork(from, to) => ranges(from, to),
-        ElementValue::EncryptedRange(range) => ranges(range, range),
+        ElementValue::EncryptedRange(range) | ElementValue::ServiceRange(range) => ranges(range, range),
         ElementValue::Internal(address, range) => ranges(&Cidr::host(*address), range),
         ElementValue::ExtraSource(link, mac, range) => {
             let last = encode_key(&ElementValue::Source(link.clone(), *mac, range.last()));
@@ -135,6 +135,7 @@ fn pair(set: &str, first: &[u8], last: &[u8]) -> Option<ElementValue> {
         "kept_ipv4" | "kept_ipv6" => ElementValue::NoMasquerade(from, to),
         "across_ipv4" | "across_ipv6" => ElementValue::CrossNetwork(from, to),
         "internal_ipv4" | "internal_ipv6" if from.size() == 1 => ElementValue::Internal(from.first(), to),
+        "services_ipv4" | "services_ipv6" if from == to => ElementValue::ServiceRange(from),
         "pods_ipv4" | "pods_ipv6" if from == to => ElementValue::EncryptedRange(from),
         _ => return None,
     })
@@ -169,7 +170,9 @@ fn encode_key(member: &ElementValue) -> Vec<u8> {
         }
         ElementValue::Port(link) => [padded(link.as_str(), 16), padded(link.as_str(), 16)].concat(),
         ElementValue::Receiver(link, ..) => padded(link.as_str(), 16),
-        ElementValue::EncryptedRange(range) => octets(range.first()).repeat(2),
+        ElementValue::EncryptedRange(range) | ElementValue::ServiceRange(range) => {
+            octets(range.first()).repeat(2)
+        }
         // This is only the start key. `encode_element` adds the end key of a range.
         ElementValue::ExtraSource(link, mac, range) => {
             encode_key(&ElementValue::Source(link.clone(), *mac, range.first()))
@@ -278,6 +281,7 @@ mod tests {
             ElementValue::LocalPod("fd00::1".parse().unwrap()),
             ElementValue::EncryptedRange("10.1.0.0/16".parse().unwrap()),
             ElementValue::EncryptedRange("fd00:1::/48".parse().unwrap()),
+            ElementValue::ServiceRange("198.51.100.0/24".parse().unwrap()),
             ElementValue::Receiver("tt0123456789ab".parse().unwrap(), Family::Ipv6, [232, 1, 2, 3].into()),
         ];
         for member in members {

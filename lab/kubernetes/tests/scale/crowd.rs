@@ -98,6 +98,7 @@ fn publish(client: &KubeClient, number: u32, owner: &KubeNode) -> Result<()> {
         unreachable: None,
         knows: KNOWN_KINDS,
         health: None,
+        loans: None,
     };
     let state = NodeState::new(&owner.metadata, NodeStateSpec { node, pod_cidrs: vec![range], bgp: None });
     client.apply(&custom("nodestates"), name, &state)?;

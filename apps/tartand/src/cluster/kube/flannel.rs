@@ -57,6 +57,7 @@ fn peer(node: &KubeNode, family: Family) -> Option<(Node, Cidr)> {
         // Whatever objects there are: flannel enforces no policies.
         knows: KNOWN_KINDS,
         health: None,
+        loans: None,
     };
     Some((peer, range))
 }
@@ -126,6 +127,7 @@ mod tests {
             unreachable: None,
             knows: KNOWN_KINDS,
             health: None,
+            loans: None,
         };
         let found = annotations(&node, Vni::ONE);
         let device = r#"{"VNI":1,"VtepMAC":"12:12:12:12:12:12"}"#;

@@ -8,6 +8,7 @@ mod backends;
 mod blocks;
 mod connection;
 mod flannel;
+mod load_balancer;
 mod members;
 mod networks;
 mod nodes;

@@ -83,6 +83,10 @@ impl Nodes {
         self.states.iter().map(|(name, state)| (name.clone(), state.id)).collect()
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.states.len()
+    }
+
     /// Whether some nodes run flannel.
     pub(super) fn has_flannel(&self) -> bool {
         !self.flannel.is_empty()

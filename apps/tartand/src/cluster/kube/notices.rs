@@ -287,7 +287,7 @@ fn with_status(kind: &str, name: &str, conditions: &[StatusCondition]) -> Value 
     json!({"apiVersion": "tartan.dev/v1alpha1", "kind": kind, "metadata": {"name": name}, "status": status})
 }
 
-fn event(metadata: Value, about: &Value, reason: &str, message: &str) -> Value {
+pub(super) fn event(metadata: Value, about: &Value, reason: &str, message: &str) -> Value {
     let time = time_of(Instant::now());
     json!({
         "apiVersion": "v1",

@@ -17,6 +17,7 @@ use tracing::warn;
 
 use crate::cluster::kube::backends::Backends;
 use crate::cluster::kube::connection::Connection;
+use crate::cluster::kube::load_balancer::Feed;
 use crate::cluster::kube::nodes::{AddressSources, Nodes, StateOutcome};
 use crate::cluster::kube::notices::Notice;
 use crate::cluster::kube::object::{ReadObject, Subject, read_object};
@@ -68,6 +69,7 @@ pub(super) struct Reader {
     /// Watches that only some clusters need, as far as they have begun: a cluster may have very many Services.
     late: BTreeSet<&'static str>,
     services: LocalServices,
+    load_balancers: Feed,
     backends: Backends,
     twins: Twins,
     /// The VXLAN identifier of the network `default`, which nodes of flannel share.
@@ -111,6 +113,7 @@ impl SharedReader {
                 api_servers: BTreeSet::new(),
                 late: BTreeSet::new(),
                 services: LocalServices::default(),
+                load_balancers: Feed::default(),
                 backends: Backends::default(),
                 twins: Twins::default(),
                 vni: None,
@@ -258,6 +261,10 @@ impl Reader {
             Event::Failed(why) => self.connection.note(part, Some(why)),
             Event::Synced if part == NODE && self.node.is_none() => self.miss_node(),
             Event::Synced => self.end_list(part),
+        }
+        if self.is_synced && self.pending.is_empty() {
+            let start = self.load_balancers.flush(&self.name, self.nodes.count(), &self.connection);
+            start.into_iter().for_each(|start| self.write(Write::Follow(start)));
         }
         self.connection.is_open()
     }
@@ -434,14 +441,15 @@ impl Reader {
     }
 
     fn take_service(&mut self, name: &str, service: Option<Service>) {
+        self.load_balancers.take_service(name, service.as_ref());
         let announced = self.services.take_service(name, service.as_ref());
-        self.update(announced.map(Update::LocalServices));
+        self.update(announced.map(Update::Services));
     }
 
     fn take_service_endpoints(&mut self, name: &str, endpoints: Option<ServiceEndpoints>) {
         let announced = self.services.take_endpoints(name, endpoints.as_ref(), &self.name);
         let backends = self.backends.take(name, endpoints.as_ref());
-        self.update(announced.map(Update::LocalServices).into_iter().chain(backends));
+        self.update(announced.map(Update::Services).into_iter().chain(backends));
     }
 
     /// Nodes leave the way to API servers open: packets to the Service arrive at these addresses.
@@ -485,6 +493,9 @@ impl Reader {
             proposal.written.iter().chain(proposal.last_accepted.iter().map(|accepted| &accepted.network))
         });
         let versions: Vec<_> = versions.filter_map(|network| network.resolve().ok()).collect();
+        // IPPools replace the pools of a network with BGP, but only while there are some.
+        self.load_balancers
+            .take_network(name, versions.iter().flat_map(|network| network.ranges()).collect());
         if versions.iter().any(|network| network.service_mesh) {
             self.follow_services_of_mesh();
         }
@@ -521,7 +532,9 @@ impl Reader {
             self.follow_services();
         }
         let deletion = || ObjectKey::new(kind, name).filter(|_| complaint.is_none()).map(Update::deleted);
-        match (update.or_else(deletion), name.parse()) {
+        let update = update.or_else(deletion);
+        update.iter().for_each(|update| self.load_balancers.take_update(update));
+        match (update, name.parse()) {
             (Some(Update::Object(_, object)), Ok(name)) if kind == ObjectKind::IpPool => {
                 let pool = match object.as_deref() {
                     Some(Object::IpPool(pool)) => Some(pool.clone()),
@@ -551,6 +564,7 @@ impl Reader {
             _ => Vec::new(),
         };
         for update in updates {
+            self.load_balancers.take_update(&update);
             let backends = match &update {
                 Update::PolicyObject(_, _, Some(object)) => self.backends.note_object(object),
                 _ => Vec::new(),
@@ -573,9 +587,13 @@ fn is_of_administrators(kind: ObjectKind) -> bool {
     )
 }
 
-/// Returns true for a BGPConfiguration with Service ranges to announce.
+/// Returns true for a BGPConfiguration with Service ranges to announce, and for an IPPool for load balancers.
 fn announces_services(object: &Object) -> bool {
-    matches!(object, Object::BgpConfiguration(it) if it.spec.service_ranges().next().is_some())
+    match object {
+        Object::BgpConfiguration(configuration) => configuration.spec.service_ranges().next().is_some(),
+        Object::IpPool(pool) => pool.spec.load_balancer_range().is_some(),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ const CORE: &str = "/api/v1";
 const TARTAN: &str = "/apis/tartan.dev/v1alpha1";
 /// Calico has its objects in one of these, or in both.
 const CALICO: [&str; 2] = ["/apis/projectcalico.org/v3", "/apis/crd.projectcalico.org/v1"];
+const ADMIN_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha1";
 const CLUSTER_POLICIES: &str = "/apis/policy.networking.k8s.io/v1alpha2";
 /// Istio before 1.22 serves the older version only.
 const ISTIO: [&str; 2] = ["/apis/security.istio.io/v1", "/apis/security.istio.io/v1beta1"];
@@ -37,6 +38,15 @@ pub(super) fn events(namespace: &str) -> Resource {
 /// By these kubelets show that they live.
 pub(super) fn heartbeats() -> Resource {
     Resource::builtin("/apis/coordination.k8s.io/v1", "leases").in_namespace("kube-node-lease")
+}
+
+/// The Leases of the agents themselves.
+pub(super) fn own_leases() -> Resource {
+    Resource::builtin("/apis/coordination.k8s.io/v1", "leases").in_namespace("tartan-system")
+}
+
+pub(super) fn namespaces() -> Resource {
+    Resource::builtin(CORE, "namespaces").metadata_only()
 }
 
 pub(super) fn services() -> Resource {
@@ -87,6 +97,9 @@ pub(super) fn of_policies(kind: PolicyObjectKind) -> Vec<(Group, Resource)> {
     match kind {
         PolicyObjectKind::Service => vec![(Group::New, services())],
         PolicyObjectKind::ClusterNetworkPolicy => vec![(Group::New, optional(CLUSTER_POLICIES))],
+        PolicyObjectKind::AdminNetworkPolicy | PolicyObjectKind::BaselineAdminNetworkPolicy => {
+            vec![(Group::New, optional(ADMIN_POLICIES))]
+        }
         PolicyObjectKind::AuthorizationPolicy => {
             let [new, old] = ISTIO;
             vec![(Group::New, optional(new).or_in(old, plural))]
@@ -105,7 +118,7 @@ pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
     match kind {
         ObjectKind::ClusterNetwork => Some(cluster_networks()),
         ObjectKind::NetworkPolicy => Some(Resource::builtin("/apis/networking.k8s.io/v1", "networkpolicies")),
-        ObjectKind::Namespace => Some(Resource::builtin(CORE, "namespaces").metadata_only()),
+        ObjectKind::Namespace => Some(namespaces()),
         ObjectKind::Pod => Some(Resource::builtin(CORE, "pods").with_field("spec.nodeName", node)),
         ObjectKind::ServiceAccount => Some(Resource::builtin(CORE, "serviceaccounts").metadata_only()),
         ObjectKind::Node | ObjectKind::Policy(_) => None,

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::Deserialize;
-use tartan_model::ProtocolNumber;
+use tartan_decide::ServiceAddresses;
+use tartan_model::{Family, ProtocolNumber};
 use tartan_objects::apiserver::KubeMeta;
 use tartan_objects::policy::Protocol;
 use tartan_objects::service::Backend;
@@ -26,6 +27,12 @@ pub(super) struct Service {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ServiceSpec {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    load_balancer_class: Option<String>,
+    #[serde(rename = "loadBalancerIP")]
+    load_balancer_ip: Option<String>,
+    ip_families: Option<Vec<String>>,
     external_traffic_policy: Option<String>,
     /// Servers before 1.20 have no list.
     #[serde(rename = "clusterIP")]
@@ -134,6 +141,52 @@ impl Service {
         (&self.metadata.namespace, &self.metadata.name)
     }
 
+    pub(super) fn uid(&self) -> &str {
+        &self.metadata.uid
+    }
+
+    pub(super) fn version(&self) -> &str {
+        &self.metadata.resource_version
+    }
+
+    /// Returns the time of its creation, in RFC 3339.
+    pub(super) fn created(&self) -> &str {
+        &self.metadata.creation_timestamp
+    }
+
+    /// Returns the value of an annotation, unless that is empty.
+    pub(super) fn annotation(&self, key: &str) -> Option<&str> {
+        self.metadata.annotations.get(key).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    pub(super) fn is_load_balancer(&self) -> bool {
+        self.spec.kind.as_deref() == Some("LoadBalancer")
+    }
+
+    pub(super) fn class(&self) -> Option<&str> {
+        self.spec.load_balancer_class.as_deref()
+    }
+
+    /// Returns `spec.loadBalancerIP`.
+    pub(super) fn requested_address(&self) -> Option<&str> {
+        self.spec.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
+    }
+
+    /// Returns its address families, the primary one first.
+    pub(super) fn families(&self) -> Vec<Family> {
+        let of = |is_ipv6| if is_ipv6 { Family::Ipv6 } else { Family::Ipv4 };
+        match &self.spec.ip_families {
+            Some(families) => families.iter().map(|family| of(family == "IPv6")).collect(),
+            // Servers before 1.20 have no list.
+            None => vec![of(self.spec.cluster_ip.as_ref().is_some_and(|address| address.contains(':')))],
+        }
+    }
+
+    /// Returns the addresses of its load balancer. An entry that is a host name has none.
+    pub(super) fn ingress(&self) -> impl Iterator<Item = Option<IpAddr>> {
+        self.status.load_balancer.ingress.iter().flatten().map(|ingress| ingress.ip.as_ref()?.parse().ok())
+    }
+
     /// Its ports, as `tcp port 80`.
     pub(super) fn ports(&self) -> Vec<String> {
         let ports = self.spec.ports.iter().flatten();
@@ -168,10 +221,15 @@ impl Service {
         Some(same_family.map(target).collect())
     }
 
-    /// Returns its addresses if only nodes with an endpoint accept traffic for it.
-    fn local_addresses(&self) -> BTreeSet<IpAddr> {
-        let is_local = self.spec.external_traffic_policy.as_deref() == Some("Local");
-        if is_local { self.addresses() } else { BTreeSet::new() }
+    /// Returns the addresses that a node with one of its endpoints may announce one by one.
+    fn announced_addresses(&self) -> ServiceAddresses {
+        match self.spec.external_traffic_policy.as_deref() {
+            Some("Local") => ServiceAddresses { local: self.addresses(), ..ServiceAddresses::default() },
+            _ => ServiceAddresses {
+                load_balancers: self.ingress().flatten().collect(),
+                ..ServiceAddresses::default()
+            },
+        }
     }
 
     /// Returns all its addresses but those of nodes.
@@ -264,21 +322,21 @@ fn combined<'a>(addresses: impl Iterator<Item = &'a String>, ports: &[(u8, Optio
     addresses.flat_map(with_ports).collect()
 }
 
-/// These Services, and which of them have an endpoint on this node.
+/// The Services that nodes announce one by one, and which of them have an endpoint on this node.
 #[derive(Default)]
 pub(super) struct LocalServices {
     /// The addresses of such Services, by name.
-    addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    addresses: BTreeMap<String, ServiceAddresses>,
     /// The Services of which a ready endpoint is here, by the names of the objects that say so.
     here: BTreeMap<String, String>,
-    announced: BTreeSet<IpAddr>,
+    announced: ServiceAddresses,
 }
 
 impl LocalServices {
     /// Takes in a Service. Returns the addresses that this node is to announce if they have changed.
-    pub(super) fn take_service(&mut self, name: &str, service: Option<&Service>) -> Option<BTreeSet<IpAddr>> {
-        let addresses = service.map(Service::local_addresses).unwrap_or_default();
-        if addresses.is_empty() {
+    pub(super) fn take_service(&mut self, name: &str, service: Option<&Service>) -> Option<ServiceAddresses> {
+        let addresses = service.map(Service::announced_addresses).unwrap_or_default();
+        if addresses == ServiceAddresses::default() {
             self.addresses.remove(name);
         } else {
             self.addresses.insert(name.into(), addresses);
@@ -292,7 +350,7 @@ impl LocalServices {
         name: &str,
         endpoints: Option<&ServiceEndpoints>,
         node: &str,
-    ) -> Option<BTreeSet<IpAddr>> {
+    ) -> Option<ServiceAddresses> {
         match endpoints.filter(|endpoints| endpoints.has_ready_one_on(node)) {
             Some(endpoints) => self.here.insert(name.into(), endpoints.service()),
             None => self.here.remove(name),
@@ -300,9 +358,17 @@ impl LocalServices {
         self.change()
     }
 
-    fn change(&mut self) -> Option<BTreeSet<IpAddr>> {
+    fn change(&mut self) -> Option<ServiceAddresses> {
         let here = self.here.values().filter_map(|service| self.addresses.get(service));
-        let announced: BTreeSet<IpAddr> = here.flatten().copied().collect();
+        let announced = ServiceAddresses {
+            local: here.flat_map(|service| &service.local).copied().collect(),
+            load_balancers: self
+                .addresses
+                .values()
+                .flat_map(|service| &service.load_balancers)
+                .copied()
+                .collect(),
+        };
         if announced == self.announced {
             return None;
         }

@@ -122,7 +122,7 @@ fn a_new_setting_costs_no_route_of_a_router_that_does_not_restart_gracefully() {
     let routes = [announce(address(2), &all), end.clone()].concat();
     assert_eq!(known_after(&mut speaker, SessionInput::Received(before, &routes)), all);
     speaker.take_outputs();
-    let config = PeerConfig { is_passive: true, ttl_security: true, ..peer(65002) };
+    let config = PeerConfig { is_passive: true, ttl_security: Some(std::num::NonZeroU8::MIN), ..peer(65002) };
     speaker.set_peers(&BTreeMap::from([(address(2), config)]), Duration::ZERO);
     // With a NOTIFICATION the router would remove this side's routes.
     assert_eq!(speaker.take_outputs(), [Output::Close(before)]);

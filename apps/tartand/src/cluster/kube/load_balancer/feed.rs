@@ -1,0 +1,101 @@
+//! Collects what the watches report about pools and Services, and passes it to the [`Assigner`](super::Assigner).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::thread;
+
+use tartan_decide::Update;
+use tartan_model::Cidr;
+use tartan_objects::calico::{GLOBAL, ReservedRange};
+use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
+use tracing::error;
+
+use super::{Assigner, Change, Settings};
+use crate::cluster::kube::connection::Connection;
+use crate::cluster::kube::services::Service;
+use crate::cluster::kube::writer::Follow;
+
+/// The inputs of the thread, which starts when the first pool for load balancers is known.
+#[derive(Default)]
+pub(crate) struct Feed {
+    settings: Settings,
+    /// What the thread was told last.
+    sent: Option<(Settings, usize)>,
+    /// The names of the Services of type LoadBalancer.
+    services: BTreeSet<String>,
+    changes: Option<Sender<Change>>,
+}
+
+impl Feed {
+    pub(crate) fn take_update(&mut self, update: &Update) {
+        match update {
+            Update::Object(key, object) => {
+                let name = key.name.name.to_string();
+                match (key.kind, object.as_deref()) {
+                    (_, Some(Object::IpPool(pool))) => {
+                        drop(self.settings.pools.insert(name, pool.spec.clone()))
+                    }
+                    (ObjectKind::IpPool, _) => drop(self.settings.pools.remove(&name)),
+                    (_, Some(Object::IpReservation(it))) => {
+                        let ranges = it.spec.reserved_cidrs.iter().map(|ReservedRange(range)| *range);
+                        self.settings.reserved.insert(name, ranges.collect());
+                    }
+                    (ObjectKind::IpReservation, _) => drop(self.settings.reserved.remove(&name)),
+                    _ => {}
+                }
+            }
+            Update::PolicyObject(PolicyObjectKind::KubeControllersConfiguration, name, object)
+                if name.name.as_str() == GLOBAL =>
+            {
+                self.settings.only_on_request = matches!(object.as_deref(), Some(PolicyObject::KubeControllersConfiguration(it)) if it.spec.assigns_only_on_request);
+            }
+            Update::Namespace(..) if self.settings.selects_namespaces() => self.send(Change::Services),
+            _ => {}
+        }
+    }
+
+    /// Records the pools of a ClusterNetwork, which are empty if it was deleted.
+    pub(crate) fn take_network(&mut self, name: &str, pools: Vec<Cidr>) {
+        self.settings.networks.insert(name.into(), pools);
+    }
+
+    pub(crate) fn take_service(&mut self, name: &str, service: Option<&Service>) {
+        let is_load_balancer = service.is_some_and(Service::is_load_balancer);
+        let was_load_balancer = !is_load_balancer && self.services.remove(name);
+        self.services.extend(is_load_balancer.then(|| name.to_owned()));
+        if is_load_balancer || was_load_balancer {
+            self.send(Change::Services);
+        }
+    }
+
+    /// Passes changed settings on. Call it only after the initial sync, because incomplete settings could assign a reserved
+    /// address. The first time that a pool exists, returns a function that starts the thread.
+    pub(crate) fn flush(&mut self, node: &str, nodes: usize, connection: &Arc<Connection>) -> Option<Follow> {
+        let start = (self.changes.is_none() && self.settings.has_pools()).then(|| -> Follow {
+            let (changes, received) = channel();
+            self.changes = Some(changes);
+            let (node, connection) = (node.to_owned(), connection.clone());
+            Box::new(move |client| {
+                let assigner = Assigner::new(node, client.clone(), connection);
+                if let Err(error) =
+                    thread::Builder::new().name("kube-lb".into()).spawn(move || assigner.run(&received))
+                {
+                    error!("cannot start the thread that assigns LoadBalancer addresses: {error}");
+                }
+            })
+        });
+        let is_sent =
+            self.sent.as_ref().is_some_and(|(settings, count)| *settings == self.settings && *count == nodes);
+        if self.changes.is_some() && !is_sent {
+            self.sent = Some((self.settings.clone(), nodes));
+            self.send(Change::Settings(self.settings.clone(), nodes));
+        }
+        start
+    }
+
+    fn send(&self, change: Change) {
+        // Nobody receives it only if the agent is stopping.
+        let _ = self.changes.as_ref().map(|changes| changes.send(change));
+    }
+}

@@ -1,0 +1,207 @@
+//! Gives Services of type LoadBalancer addresses from the IPPools that allow this. The thread runs only in clusters that have such
+//! a pool, and writes only on the agent that holds the Lease.
+
+mod feed;
+mod lease;
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tartan_objects::apiserver::KubeMeta;
+use tartan_store_kube::{KubeClient, KubeError};
+use tracing::{info, warn};
+
+use crate::cluster::kube::connection::Connection;
+use crate::cluster::kube::services::Service;
+use crate::cluster::kube::{notices, resources};
+use crate::cluster::{ClusterEvent, ClusterNote};
+use crate::reply::error_chain;
+use lease::Election;
+use plan::{Assignment, Settings, plan};
+
+pub(super) use feed::Feed;
+
+/// The time until the next attempt after a request has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The time for which the thread sleeps while there is no pool.
+const IDLE: Duration = Duration::from_secs(3600);
+
+/// A message to the thread.
+enum Change {
+    /// The pools and their rules, and the number of nodes.
+    Settings(Settings, usize),
+    /// A Service of type LoadBalancer or a Namespace has changed, or a Service was deleted.
+    Services,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Namespace {
+    metadata: KubeMeta,
+}
+
+/// The thread.
+struct Assigner {
+    client: KubeClient,
+    connection: Arc<Connection>,
+    election: Election,
+    settings: Settings,
+    nodes: usize,
+    /// The Services have to be compared with the pools again.
+    is_stale: bool,
+    /// The problems that have an Event already, each with the UID of its Service.
+    reported: BTreeSet<(String, String)>,
+    failure: Option<String>,
+}
+
+impl Assigner {
+    fn new(node: String, client: KubeClient, connection: Arc<Connection>) -> Assigner {
+        Assigner {
+            client,
+            connection,
+            election: Election::new(node),
+            settings: Settings::default(),
+            nodes: 0,
+            is_stale: true,
+            reported: BTreeSet::new(),
+            failure: None,
+        }
+    }
+
+    fn run(mut self, changes: &Receiver<Change>) {
+        let mut elect_at = Instant::now();
+        while self.connection.is_open() {
+            let wait = if self.settings.has_pools() {
+                elect_at.saturating_duration_since(Instant::now())
+            } else {
+                IDLE
+            };
+            let first = match changes.recv_timeout(wait) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                received => received.ok(),
+            };
+            for change in first.into_iter().chain(changes.try_iter()) {
+                self.is_stale = true;
+                if let Change::Settings(settings, nodes) = change {
+                    (self.settings, self.nodes) = (settings, nodes);
+                }
+            }
+            if !self.settings.has_pools() {
+                self.report(None);
+            } else if self.failure.is_none() || elect_at <= Instant::now() {
+                let outcome = self.work(&mut elect_at);
+                if outcome.is_err() {
+                    elect_at = Instant::now() + RETRY_INTERVAL;
+                }
+                self.report(outcome.err().map(|error| error_chain(&error)));
+            }
+        }
+    }
+
+    fn work(&mut self, elect_at: &mut Instant) -> Result<(), KubeError> {
+        if *elect_at <= Instant::now() {
+            // The watches report an outage, and find out when it ends.
+            if !self.client.is_reachable() {
+                *elect_at = Instant::now() + RETRY_INTERVAL;
+                return Ok(());
+            }
+            self.is_stale |= !self.election.is_leader();
+            *elect_at = Instant::now() + self.election.step(&self.client, self.nodes)?;
+        }
+        if self.is_stale && self.election.is_leader() {
+            self.is_stale = !self.assign()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the addresses that differ from the plan. Returns false if that has to be repeated.
+    fn assign(&mut self) -> Result<bool, KubeError> {
+        // A watch may not have reported the last addresses that this agent or the previous holder assigned.
+        let services: Vec<Service> = self.client.list(&resources::services())?;
+        let mut namespaces = BTreeMap::new();
+        if self.settings.selects_namespaces() {
+            let all: Vec<Namespace> = self.client.list(&resources::namespaces())?;
+            namespaces.extend(all.into_iter().map(|it| (it.metadata.name, it.metadata.labels)));
+        }
+        let (mut problems, mut is_complete, mut refusal) = (BTreeSet::new(), true, None);
+        for assignment in plan(&self.settings, &services, &namespaces) {
+            if !self.election.is_leader() {
+                return Ok(false);
+            }
+            match self.write(&assignment) {
+                Ok(is_written) => is_complete &= is_written,
+                // An admission webhook may refuse one Service, which must not hold up the others.
+                Err(error) if error.refusal().is_some() => refusal = Some(error),
+                Err(error) => return Err(error),
+            }
+            for problem in &assignment.problems {
+                let key = (assignment.service.uid().to_owned(), problem.to_string());
+                if !self.reported.contains(&key) {
+                    self.post_event(assignment.service, &key.1);
+                }
+                problems.insert(key);
+            }
+        }
+        self.reported = problems;
+        refusal.map_or(Ok(is_complete), Err)
+    }
+
+    /// Writes a Service's addresses unless it has them. Returns false if the Service has changed since it was read.
+    fn write(&self, Assignment { service, addresses, .. }: &Assignment<'_>) -> Result<bool, KubeError> {
+        let wanted: Vec<_> =
+            service.families().iter().filter_map(|family| addresses.get(family)).copied().collect();
+        if service.ingress().flatten().eq(wanted.iter().copied()) {
+            return Ok(true);
+        }
+        let ingress: Vec<Value> = wanted.iter().map(|address| json!({"ip": address})).collect();
+        let patch = json!({"metadata": {"resourceVersion": service.version()}, "status": {"loadBalancer": {"ingress": ingress}}});
+        let (namespace, name) = service.name();
+        match self.client.merge_status(&resources::services(), &format!("{namespace}/{name}"), &patch) {
+            Err(error) if error.refusal().is_some_and(|refusal| matches!(refusal.code, 404 | 409)) => {
+                Ok(false)
+            }
+            outcome => outcome.map(|()| {
+                info!("Service {namespace}/{name} has the LoadBalancer addresses {wanted:?}");
+                true
+            }),
+        }
+    }
+
+    fn post_event(&self, service: &Service, problem: &str) {
+        let (namespace, name) = service.name();
+        warn!("Service {namespace}/{name} gets no LoadBalancer address: {problem}");
+        let about = json!({"apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": service.uid()});
+        let event = notices::event(
+            json!({"generateName": format!("{name}.")}),
+            &about,
+            "NoLoadBalancerAddress",
+            problem,
+        );
+        if let Err(error) = self.client.create(&resources::events(namespace), &event) {
+            warn!("cannot create an Event for Service {namespace}/{name}: {}", error_chain(&error));
+        }
+    }
+
+    /// Shows in `tartan status` why this agent cannot take part in the election, or cannot write addresses.
+    fn report(&mut self, failure: Option<String>) {
+        if failure == self.failure {
+            return;
+        }
+        let note = |reason: &String| ClusterNote {
+            code: "LoadBalancerFailed",
+            message: format!(
+                "cannot assign addresses to LoadBalancer Services: {reason}; if permissions are missing, apply the current manifest"
+            ),
+            is_unfinished: false,
+        };
+        let notes: Vec<ClusterNote> = failure.iter().map(note).collect();
+        notes.iter().for_each(|note| warn!("{}", note.message));
+        self.connection.report(ClusterEvent::Notes(notes));
+        self.failure = failure;
+    }
+}

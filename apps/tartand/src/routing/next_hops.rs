@@ -1,0 +1,85 @@
+//! Resolves the next hops of multi-hop peers to gateways on this node's links, by the kernel's routes (RFC 4271, section 9.1.2.1).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use tartan_dataplane::{NextHop, NextHops};
+use tartan_decide::World;
+use tartan_kernel::RouteMatch;
+use tartan_model::{Cidr, InterfaceAddress};
+
+use crate::routing::links::is_on_link;
+
+/// The interval at which next hops are looked up again. The kernel does not report which lookups a changed route affects.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The gateways of next hops that are not on a link of this node.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Resolver {
+    /// The subnets of the links on which this node speaks BGP.
+    subnets: Vec<Cidr>,
+    /// `None` for a next hop to which the kernel has no route.
+    gateways: BTreeMap<IpAddr, Option<NextHop>>,
+    lookup_at: Option<Instant>,
+}
+
+impl Resolver {
+    pub(super) fn set_links(&mut self, world: &World) {
+        let uplink = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
+        let others = world.local.router_links().iter().flat_map(|link| &link.addresses);
+        self.subnets = uplink.chain(others).map(InterfaceAddress::network).collect();
+    }
+
+    /// Returns the next hops that need a gateway.
+    pub(super) fn remote<'a>(&'a self, next_hops: &'a NextHops) -> impl Iterator<Item = IpAddr> + 'a {
+        next_hops.iter().map(|hop| hop.gateway).filter(|address| !is_on_link(*address, &self.subnets))
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.lookup_at
+    }
+
+    /// Looks up the next hops among `wanted` that are not known yet.
+    pub(super) fn add(
+        &mut self,
+        wanted: BTreeSet<IpAddr>,
+        mut route_to: impl FnMut(IpAddr) -> Option<RouteMatch>,
+        now: Instant,
+    ) {
+        for address in wanted {
+            self.gateways.entry(address).or_insert_with(|| {
+                let route = route_to(address)?;
+                Some(NextHop::new(route.gateway.unwrap_or(address), route.link?))
+            });
+            self.lookup_at.get_or_insert(now + LOOKUP_INTERVAL);
+        }
+    }
+
+    /// Looks up all next hops again, and forgets those that are not wanted. Returns true if a gateway has changed.
+    pub(super) fn refresh(
+        &mut self,
+        wanted: BTreeSet<IpAddr>,
+        route_to: impl FnMut(IpAddr) -> Option<RouteMatch>,
+        now: Instant,
+    ) -> bool {
+        let before = std::mem::take(&mut self.gateways);
+        self.lookup_at = None;
+        self.add(wanted, route_to, now);
+        self.gateways.iter().any(|(address, gateway)| before.get(address) != Some(gateway))
+    }
+
+    /// Returns true if a next hop is on a link, or has a gateway.
+    pub(super) fn reaches(&self, address: IpAddr) -> bool {
+        is_on_link(address, &self.subnets) || matches!(self.gateways.get(&address), Some(Some(_)))
+    }
+
+    /// Replaces remote next hops with their gateways, or leaves them out unless `uses_remote`. Returns `None` if none is left.
+    pub(super) fn resolve(&self, next_hops: &NextHops, uses_remote: bool) -> Option<NextHops> {
+        let resolve = |hop: &NextHop| match is_on_link(hop.gateway, &self.subnets) {
+            true => Some(hop.clone()),
+            false => self.gateways.get(&hop.gateway).filter(|_| uses_remote)?.clone(),
+        };
+        NextHops::new(next_hops.iter().filter_map(resolve))
+    }
+}

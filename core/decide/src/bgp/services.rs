@@ -1,0 +1,70 @@
+//! The Service addresses that this node announces over BGP, and those that it must not forward.
+
+use std::net::IpAddr;
+
+use tartan_model::{Cidr, InterfaceAddress, Node};
+use tartan_objects::calico::{BgpConfigurationSpec, GLOBAL, IpPool, OF_NODE};
+use tartan_objects::network::Network;
+
+use crate::World;
+use crate::networks::egress::without;
+use crate::policy::failsafe::felix_settings;
+
+/// The Kubernetes label that excludes a node from load balancing ("Well-Known Labels, Annotations and Taints").
+const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// Returns the ranges of the Services that nodes announce: those of the BGPConfiguration, and the pools for load balancers.
+pub(super) fn ranges(world: &World) -> Vec<Cidr> {
+    let configured =
+        world.objects.bgp_configuration(GLOBAL).into_iter().flat_map(BgpConfigurationSpec::service_ranges);
+    // Only Kubernetes has load balancers.
+    let pools = world.objects.all::<IpPool>().filter(|_| world.workloads.reports_own_pods());
+    let pools =
+        pools.filter(|pool| !pool.spec.disable_bgp_export).filter_map(|pool| pool.spec.load_balancer_range());
+    configured.chain(pools).collect()
+}
+
+/// Returns the prefixes to announce: the configured ranges, and host routes for the Service addresses that these do not cover or
+/// that accept traffic only on nodes with an endpoint. Returns nothing if this node is excluded from load balancing.
+pub(super) fn announced(world: &World) -> Vec<Cidr> {
+    let is_excluded = |own: &Node| {
+        world.objects.node_labels(own).get(EXCLUDE_FROM_LOAD_BALANCERS).is_some_and(|it| it == "true")
+    };
+    if world.local.node().is_none_or(|own| is_excluded(&own)) {
+        return Vec::new();
+    }
+    let mut whole: Vec<Cidr> = Vec::new();
+    if let Some(spec) = world.objects.bgp_configuration(GLOBAL) {
+        // A range of one address is that of one Service, whose traffic policy decides which nodes announce it.
+        let is_aggregate = |range: &Cidr| {
+            spec.service_load_balancer_aggregation.is_enabled()
+                && (range.size() > 1 || !world.workloads.reports_own_pods())
+        };
+        whole.extend(
+            spec.service_cluster_ips.iter().chain(&spec.service_external_ips).map(|range| range.cidr),
+        );
+        whole.extend(spec.service_load_balancer_ips.iter().map(|range| range.cidr).filter(is_aggregate));
+    }
+    let is_in = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.contains(address));
+    let (ranges, services) = (ranges(world), world.local.services());
+    let uncovered = services.load_balancers.iter().filter(|address| !is_in(&whole, **address));
+    let single = uncovered.chain(&services.local).filter(|address| is_in(&ranges, **address));
+    let single: Vec<Cidr> = single.map(|address| Cidr::host(*address)).collect();
+    [whole, single].concat()
+}
+
+/// Returns the ranges to which this node forwards nothing, because a router would send the packets back. They do not overlap.
+/// The pods' ranges and this node's own subnets are left out.
+pub(crate) fn unforwarded(world: &World) -> Vec<Cidr> {
+    let names = [format!("{OF_NODE}{}", world.local.name()), GLOBAL.to_owned()];
+    let setting = names.iter().find_map(|name| felix_settings(&world.policy, name)?.prevents_service_loops());
+    if setting == Some(false) || world.networks.with_bgp(&world.local).next().is_none() {
+        return Vec::new();
+    }
+    let links = world.local.router_links().iter().flat_map(|link| &link.addresses);
+    let subnets = world.local.uplink_addresses().chain(links).map(InterfaceAddress::network);
+    let reachable: Vec<Cidr> = world.networks.iter().flat_map(Network::ranges).chain(subnets).collect();
+    // A default route is never accepted as a Service range by routers, and would cut off all pods.
+    let ranges = ranges(world).into_iter().filter(|range| range.length() > 0);
+    Cidr::aggregate(ranges.flat_map(|range| without(range, &reachable)))
+}

@@ -144,6 +144,15 @@ struct Up {
     /// Number of interfaces per node: eth0, eth1 and so on, each on separate subnets
     #[arg(long, default_value_t = 1, value_name = "N")]
     uplinks: u8,
+    /// Number of racks, each with its own subnet, AS and BGP router (tor1, tor2 and so on); for --preset calico
+    #[arg(long, value_name = "N", conflicts_with_all = ["links", "uplinks"])]
+    racks: Option<u8>,
+    /// The BGP software of the racks' routers: bird or frr [default: bird]
+    #[arg(long, value_enum, requires = "racks", hide_possible_values = true)]
+    software: Option<Software>,
+    /// Put the nodes of all racks into one AS
+    #[arg(long, requires = "racks")]
+    one_as: bool,
     /// Number of pods per node. With --demo, the default is 0
     #[arg(long, default_value_t = 2, default_value_if("demo", "true", "0"), value_name = "N")]
     pods: u32,

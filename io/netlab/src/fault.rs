@@ -88,6 +88,14 @@ fn refuse_across(state: &State, fault: &Fault) -> Result<()> {
         }
         return Ok(());
     };
+    if let (End::Node(name), End::Outside) | (End::Outside, End::Node(name)) = (&pair.from, &pair.to)
+        && state.racks.is_some()
+        && !state.routers.iter().any(|router| router.name == *name && router.rack.is_some())
+    {
+        bail!(Usage(format!(
+            "{fault}: {name} is in a rack; specify the rack's router instead of one of the two"
+        )));
+    }
     if let (End::Node(a), End::Node(b)) = (&pair.from, &pair.to)
         && state.joined(a, b)?.is_none()
     {

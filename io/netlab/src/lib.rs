@@ -24,6 +24,7 @@ mod probe;
 pub mod process;
 pub mod programs;
 mod progress;
+pub mod racks;
 mod random;
 pub mod respond;
 pub mod router;

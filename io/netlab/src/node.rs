@@ -1,17 +1,17 @@
 //! Nodes that come and go while a lab is up.
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use nix::sys::signal::Signal;
 use tartan_kernel::netns;
 
 use crate::down::{end_processes, remove_folder};
-use crate::error::{gather, require_root};
+use crate::error::{Usage, gather, require_root};
 use crate::names::{LabName, LabNode};
 use crate::nat::{self, Behind, NatRouter};
 use crate::programs::Programs;
 use crate::state::{self, NodeState, State};
 use crate::wire::Layout;
-use crate::{agent, cni, fault, machine, pod, up, wire};
+use crate::{agent, cni, fault, machine, pod, racks, up, wire};
 
 /// Adds a node, and waits until it and the others have found each other.
 ///
@@ -25,6 +25,7 @@ pub fn add(lab: &LabName, name: &LabNode, behind: Option<&Behind>, programs: &Pr
     let store = state.store.settings(lab, state.underlay, contact.map(|other| other.address))?;
     let made = new_router
         .map_or(Ok(()), |router| nat::create(&state, &router))
+        .and_then(|()| racks::introduce(&state, &node))
         .and_then(|()| up::prepare(lab, &node, state.layout(), &store, programs))
         .and_then(|()| agent::start(lab, name, programs))
         .with_context(|| format!("node {name}"))
@@ -121,6 +122,9 @@ pub(crate) fn plug(lab: &LabName, node: &NodeState, layout: Layout) -> Result<()
 /// Records a new node, and returns it with its NAT router if that is new, too.
 fn claim(lab: &LabName, name: &LabNode, behind: Option<&Behind>) -> Result<(NodeState, Option<NatRouter>)> {
     state::change(lab, |state| {
+        if behind.is_some() && state.racks.is_some() {
+            bail!(Usage("--behind-nat: a lab with racks cannot have nodes behind NAT".into()));
+        }
         let new_router = behind.map(|behind| nat::claim(state, behind)).transpose()?.flatten();
         let (index, layout) = (state.take_number(name)?, state.layout());
         let address =

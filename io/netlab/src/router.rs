@@ -4,7 +4,7 @@ mod bird;
 mod exabgp;
 mod frr;
 mod gobgp;
-mod peers;
+pub(crate) mod peers;
 
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,6 +26,7 @@ use crate::error::{Usage, gather, require_root};
 use crate::names::{LabName, LabNode};
 use crate::programs::spawn_in;
 use crate::state::{self, State};
+use crate::wire::Layout;
 use crate::{agent, fault, process, wire};
 
 /// The network behind the first router begins with this address; the others' follow (RFC 2544).
@@ -82,6 +83,16 @@ pub struct Router {
     pub addresses: Vec<IpAddr>,
     /// The networks behind it, of the same families, each with its first address.
     pub networks: Vec<InterfaceAddress>,
+    /// The rack whose gateway it is, counted from 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<u8>,
+}
+
+impl Router {
+    /// Returns the link that it shares with nodes.
+    pub(crate) fn link(&self, layout: Layout) -> u8 {
+        self.rack.unwrap_or_else(|| layout.link_by(self.index, self.uplink))
+    }
 }
 
 /// Adds a router, makes it a peer of the nodes, and waits until its sessions are up.
@@ -121,6 +132,9 @@ pub fn remove(lab: &LabName, name: &LabNode) -> Result<()> {
         let known = if names.is_empty() { "none".into() } else { names.join(", ") };
         Usage(format!("lab {lab}: there is no router {name}; there are: {known}"))
     })?;
+    if let Some(rack) = router.rack {
+        bail!(Usage(format!("lab {lab}: {name} is the gateway of rack {rack}, so it cannot be removed")));
+    }
     clear(lab, router)
 }
 
@@ -135,11 +149,17 @@ impl Software {
         }
     }
 
+    /// Whether the daemon writes its routes into the kernel, so that the router forwards packets.
+    pub(crate) fn forwards(self) -> bool {
+        matches!(self, Software::Bird | Software::Frr)
+    }
+
     fn has_bfd(self) -> bool {
         matches!(self, Software::Bird | Software::Frr)
     }
 
-    fn check(self) -> Result<()> {
+    /// Fails if the daemon is not installed.
+    pub(crate) fn check(self) -> Result<()> {
         let (program, package) = self.program();
         if Path::new(program).exists() {
             return Ok(());
@@ -169,7 +189,7 @@ fn claim(lab: &LabName, new: &NewRouter) -> Result<Router> {
             let first = network.nth(1).unwrap_or_else(|| network.first());
             networks.extend(InterfaceAddress::new(first, network.length()));
         }
-        let router = Router { name, software, asn, index, uplink, addresses, networks };
+        let router = Router { name, software, asn, index, uplink, addresses, networks, rack: None };
         state.routers.push(router.clone());
         Ok(router)
     })
@@ -189,9 +209,15 @@ fn router_id(index: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(FIRST_BEHIND.to_bits() + 256 * index)
 }
 
-fn start(lab: &LabName, router: &Router, node_as: u32) -> Result<()> {
+/// Creates a router's namespace and starts its daemons. `network_as` is the AS number in the lab's ClusterNetwork.
+pub(crate) fn start(lab: &LabName, router: &Router, network_as: u32) -> Result<()> {
     let state = state::load(lab)?;
-    wire::plug_router(lab, router.name.as_str(), router.index, router.uplink, state.layout())?;
+    let (name, layout) = (router.name.as_str(), state.layout());
+    match router.rack {
+        Some(rack) => wire::plug_rack_router(lab, name, router.index, rack, layout)?,
+        None => wire::plug_router(lab, name, router.index, router.uplink, layout)?,
+    }
+    let node_as = state.racks.and_then(|design| design.node_as(router.link(layout))).unwrap_or(network_as);
     let netns = wire::open(&lab.netns(router.name.as_str()))?;
     netns::run_in(netns.as_fd(), wire::forward)??;
     let mut rtnl = Rtnl::open_in(netns.as_fd())?;
@@ -243,21 +269,57 @@ struct Setup<'a> {
     links: Vec<Cidr>,
     /// The addresses that the nodes have there.
     nodes: Vec<IpAddr>,
+    /// For the router of a rack, the routers of the other racks, once for each family.
+    spine: Vec<Neighbor>,
     folder: &'a Path,
+}
+
+/// The router of another rack.
+struct Neighbor {
+    rack: u8,
+    asn: u32,
+    family: Family,
+    address: IpAddr,
 }
 
 impl<'a> Setup<'a> {
     fn new(state: &State, router: &'a Router, node_as: u32, folder: &'a Path) -> Result<Setup<'a>> {
-        let (mut links, mut nodes) = (Vec::new(), Vec::new());
+        let (mut links, mut nodes, mut spine) = (Vec::new(), Vec::new(), Vec::new());
         let link_of = |index: u32| state.layout().link_by(index, router.uplink);
-        let link = link_of(router.index);
+        let link = router.link(state.layout());
         for layout in state.layout().by_family() {
             links.push(layout.address_on(link, router.index)?.network());
             for node in state.nodes.iter().filter(|node| link_of(node.index) == link) {
                 nodes.push(layout.address_on(link, node.index)?.address());
             }
+            for other in
+                state.routers.iter().filter(|other| router.rack.is_some() && other.name != router.name)
+            {
+                let address = layout.address_on(wire::SPINE, other.index)?.address();
+                spine.extend(other.rack.map(|rack| Neighbor {
+                    rack,
+                    asn: other.asn,
+                    family: layout.underlay,
+                    address,
+                }));
+            }
         }
-        Ok(Setup { router, node_as, links, nodes, folder })
+        Ok(Setup { router, node_as, links, nodes, spine, folder })
+    }
+
+    /// Whether the router passes the routes that it learns on to the nodes.
+    fn relays(&self) -> bool {
+        self.router.rack.is_some()
+    }
+
+    /// Whether it does so as a route reflector, because the nodes are in its own AS.
+    fn reflects(&self) -> bool {
+        self.relays() && self.node_as == self.router.asn
+    }
+
+    /// Returns the routers of the other racks in one family.
+    fn neighbors(&self, family: Family) -> impl Iterator<Item = &Neighbor> {
+        self.spine.iter().filter(move |neighbor| neighbor.family == family)
     }
 
     /// In the order in which they start.
@@ -329,10 +391,18 @@ mod tests {
             uplink: 0,
             addresses: vec!["172.30.1.8".parse().unwrap(), "fd00:30::102".parse().unwrap()],
             networks: vec!["198.19.1.1/24".parse().unwrap(), "fd98:101::1/64".parse().unwrap()],
+            rack: None,
         };
         let links = vec!["172.30.0.0/16".parse().unwrap(), "fd00:30::/64".parse().unwrap()];
         let nodes = vec!["172.30.0.1".parse().unwrap(), "fd00:30::1".parse().unwrap()];
-        config(&Setup { router: &router, node_as: 64512, links, nodes, folder: Path::new("/x") })
+        config(&Setup {
+            router: &router,
+            node_as: 64512,
+            links,
+            nodes,
+            spine: Vec::new(),
+            folder: Path::new("/x"),
+        })
     }
 
     #[test]

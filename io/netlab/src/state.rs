@@ -17,6 +17,7 @@ use crate::error::Usage;
 use crate::fault::Fault;
 use crate::names::{LabName, LabNode};
 use crate::nat::NatRouter;
+use crate::racks::RackDesign;
 use crate::router::Router;
 use crate::store::LabStore;
 use crate::wire::{self, Layout};
@@ -52,6 +53,9 @@ pub struct State {
     /// How many interfaces each node has. Programs of release 0.1.0 know labs with one only.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub uplinks: u8,
+    /// If its links are racks, how their nodes are divided into autonomous systems.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub racks: Option<RackDesign>,
     /// What `--set` changed, as it was written.
     pub settings: Vec<String>,
     /// The number of the next node or router; numbers are not used twice, as other nodes may remember an address.
@@ -131,7 +135,8 @@ fn one() -> u8 {
 impl State {
     /// What its wire is like.
     pub fn layout(&self) -> Layout {
-        Layout { underlay: self.underlay, is_dual: self.is_dual, links: self.links, uplinks: self.uplinks }
+        let State { underlay, is_dual, links, uplinks, .. } = *self;
+        Layout { underlay, is_dual, links, uplinks, has_racks: self.racks.is_some() }
     }
 
     /// A node by its name.
@@ -151,8 +156,10 @@ impl State {
     /// When there is none; says which there are.
     pub(crate) fn interfaces(&self, name: &LabNode) -> Result<Vec<Interface>> {
         if let Some(router) = self.routers.iter().find(|router| router.name == *name) {
-            let link = self.layout().link_by(router.index, router.uplink);
-            return Ok(vec![Interface { link, port: wire::port(router.index), number: 0 }]);
+            let links = router.rack.map(|_| wire::SPINE).into_iter().chain([router.link(self.layout())]);
+            let interface =
+                |(link, number)| Interface { link, port: wire::port_of(router.index, number), number };
+            return Ok(links.zip(0..).map(interface).collect());
         }
         if let Some(router) = self.nat_routers.iter().find(|router| router.name == *name) {
             let link = self.layout().link_of(router.index);

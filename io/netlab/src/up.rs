@@ -11,6 +11,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::Applied;
 use tartan_model::{Family, NetworkName, PodName};
+use tartan_objects::network::Network;
 use tartan_objects::object::Object;
 
 use crate::down::{down, namespaces};
@@ -19,6 +20,7 @@ use crate::names::{LabName, LabNode};
 use crate::pod::{self, NewPod};
 use crate::programs::Programs;
 use crate::progress::Progress;
+use crate::racks::{self, Racks};
 use crate::state::{self, MAX_NODES, MAX_PODS, NodeState, State};
 use crate::store::LabStore;
 use crate::wire::Layout;
@@ -51,6 +53,8 @@ pub struct Options {
     pub links: u8,
     /// How many interfaces each node has; together with the links [`wire::MAX_LINKS`] at most.
     pub uplinks: u8,
+    /// Makes each link a rack with a BGP router of its own.
+    pub racks: Option<Racks>,
     /// How many nodes: 1 to [`MAX_NODES`].
     pub nodes: u32,
     /// How many pods a node; [`MAX_PODS`] in all at most.
@@ -97,7 +101,8 @@ fn check(options: &Options) -> Result<Object> {
         bail!(Usage(format!("--nodes {nodes}: a lab has 1 to {MAX_NODES} nodes")));
     }
     if !(1..=wire::MAX_LINKS).contains(&options.links) {
-        bail!(Usage(format!("--links {}: a lab has 1 to {} links", options.links, wire::MAX_LINKS)));
+        let what = if options.racks.is_some() { "racks" } else { "links" };
+        bail!(Usage(format!("--{what} {}: a lab has 1 to {} {what}", options.links, wire::MAX_LINKS)));
     }
     if options.uplinks == 0 || options.links.saturating_mul(options.uplinks) > wire::MAX_LINKS {
         bail!(Usage(format!(
@@ -114,11 +119,17 @@ fn check(options: &Options) -> Result<Object> {
     }
     options.store.check()?;
     let network = network::build(&options.preset, &options.families, &options.settings)?;
-    let has_policy = matches!(&network, Object::ClusterNetwork(it) if it.resolve().is_ok_and(|it| it.policy));
-    if options.demo && !has_policy {
+    let resolved = resolve(&network)?;
+    racks::check(options, &resolved)?;
+    if options.demo && !resolved.policy {
         bail!(Usage("--demo needs network policy: use --preset canal, calico or weave".into()));
     }
     Ok(network)
+}
+
+fn resolve(network: &Object) -> Result<Network> {
+    let Object::ClusterNetwork(network) = network else { bail!("the lab's network is not a ClusterNetwork") };
+    Ok(network.resolve()?)
 }
 
 /// Takes the name: of two that bring up the same lab at once, one makes the folder.
@@ -146,6 +157,11 @@ impl Building<'_> {
     fn build(&self, network: Object) -> Result<State> {
         let nodes = self.nodes()?;
         self.make_nodes(&nodes)?;
+        if let Some(Racks { software, .. }) = self.options.racks {
+            self.progress.step(1, &format!("starting the routers of {} racks", self.options.links));
+            racks::start_routers(&self.options.lab, software, &resolve(&network)?)?;
+            self.progress.tick();
+        }
         self.start_agents(&nodes, network)?;
         self.make_pods(&nodes)?;
         let shop = self.make_demo(&nodes)?;
@@ -157,7 +173,7 @@ impl Building<'_> {
 
     fn layout(&self) -> Layout {
         let Options { underlay, is_dual, links, uplinks, .. } = *self.options;
-        Layout { underlay, is_dual, links, uplinks }
+        Layout { underlay, is_dual, links, uplinks, has_racks: self.options.racks.is_some() }
     }
 
     fn nodes(&self) -> Result<Vec<NodeState>> {
@@ -180,6 +196,7 @@ impl Building<'_> {
             store: *store,
             links: *links,
             uplinks: *uplinks,
+            racks: self.options.racks.map(|racks| racks.design),
             settings: settings.clone(),
             next_index: self.options.nodes,
             nodes: nodes.to_vec(),
@@ -215,14 +232,16 @@ impl Building<'_> {
         }
         let Some(NodeState { name: first, .. }) = nodes.first() else { return Ok(()) };
         agent::wait_for_answer(lab, first, PATIENCE, &|| self.interruption.check())?;
-        self.apply(first, network)
+        let mut objects = racks::objects(&state::load(lab)?)?;
+        objects.push(network);
+        self.apply(first, objects)
             .map_err(|error| agent::with_log(lab, first, &error.context("the network was not applied")))?;
         self.wait_for_agents(nodes, "waiting until every agent is healthy and has all its peers up")
     }
 
     /// An agent answers before it has founded a mesh.
-    fn apply(&self, node: &LabNode, network: Object) -> Result<()> {
-        let (request, deadline) = (Request::Apply { objects: vec![network] }, Instant::now() + APPLY);
+    fn apply(&self, node: &LabNode, objects: Vec<Object>) -> Result<()> {
+        let (request, deadline) = (Request::Apply { objects }, Instant::now() + APPLY);
         let is_early = |error: &Error| {
             let failure = error.downcast_ref::<Failure>();
             failure.is_some_and(|failure| failure.code == FailureCode::TryAgain) && Instant::now() < deadline

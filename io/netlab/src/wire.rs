@@ -29,6 +29,9 @@ const FORWARDING: [&str; 2] = ["ipv4/ip_forward", "ipv6/conf/all/forwarding"];
 /// The most links of a wire.
 pub const MAX_LINKS: u8 = 8;
 
+/// In a lab with racks, the link that joins the racks' routers. The racks are the links after it.
+pub(crate) const SPINE: u8 = 0;
+
 /// The link number that stands for the private link of a NAT router. All routers use the same addresses there, as in homes.
 const PRIVATE_LINK: u8 = u8::MAX - 1;
 
@@ -43,12 +46,14 @@ pub struct Layout {
     pub links: u8,
     /// How many interfaces each node has: with each come as many links again.
     pub uplinks: u8,
+    /// Whether each link is a rack, with a router of its own as the gateway.
+    pub has_racks: bool,
 }
 
 impl Layout {
     /// One link, and one interface on it for each node.
     pub fn plain(underlay: Family) -> Layout {
-        Layout { underlay, is_dual: false, links: 1, uplinks: 1 }
+        Layout { underlay, is_dual: false, links: 1, uplinks: 1, has_racks: false }
     }
 
     /// The same in each family that nodes have addresses of.
@@ -58,12 +63,12 @@ impl Layout {
     }
 
     fn all_links(self) -> u8 {
-        self.links.saturating_mul(self.uplinks)
+        self.links.saturating_mul(self.uplinks) + u8::from(self.has_racks)
     }
 
     /// The link of a node by its number, both counted from 0.
     pub fn link_of(self, index: u32) -> u8 {
-        u8::try_from(index % u32::from(self.links.max(1))).unwrap_or(0)
+        u8::try_from(index % u32::from(self.links.max(1))).unwrap_or(0) + u8::from(self.has_racks)
     }
 
     /// The link that one of a node's interfaces is on, all counted from 0.
@@ -105,7 +110,8 @@ impl Layout {
         interface_address(network, network.size() - 2)
     }
 
-    fn network(self, link: u8) -> Result<Cidr> {
+    /// Returns the subnet of a link.
+    pub(crate) fn network(self, link: u8) -> Result<Cidr> {
         Ok(match self.underlay {
             Family::Ipv4 if link == PRIVATE_LINK => "192.168.0.0/16".into(),
             Family::Ipv4 => format!("172.{}.0.0/16", 30 - link.min(MAX_LINKS)),
@@ -130,7 +136,9 @@ pub fn create(lab: &LabName, layout: Layout) -> Result<()> {
     let outside = namespace(&lab.netns(OUTSIDE))?;
     netns::run_in(wire.as_fd(), forward)??;
     for link in 0..layout.all_links() {
-        let routers = layout.by_family().map(|layout| layout.router(link)).collect::<Result<Vec<_>>>()?;
+        let is_gateway = !layout.has_racks || link == SPINE;
+        let routers = layout.by_family().filter(|_| is_gateway).map(|layout| layout.router(link));
+        let routers = routers.collect::<Result<Vec<_>>>()?;
         add_bridge(wire.as_fd(), link, &routers)?;
     }
     add_outside(wire.as_fd(), outside.as_fd())
@@ -158,6 +166,27 @@ pub(crate) fn plug_router(lab: &LabName, router: &str, index: u32, uplink: u8, l
     let router = namespace(&lab.netns(router))?;
     let plug = Plug { link: layout.link_by(index, uplink), port: port(index), interface: INTERFACE.into() };
     plug.connect(wire.as_fd(), router.as_fd(), index, 0, layout)
+}
+
+/// Creates the namespace of a rack's router. Its first interface is on the spine, and its second is the rack's gateway.
+pub(crate) fn plug_rack_router(
+    lab: &LabName,
+    name: &str,
+    index: u32,
+    rack: u8,
+    layout: Layout,
+) -> Result<()> {
+    let (wire, router) = (open(&lab.netns(WIRE))?, namespace(&lab.netns(name))?);
+    let spine = Plug { link: SPINE, port: port(index), interface: INTERFACE.into() };
+    spine.connect(wire.as_fd(), router.as_fd(), index, 0, layout)?;
+    let down = Plug { link: rack, port: port_of(index, 1), interface: "eth1".into() };
+    let (mut on_router, interface) = down.lay(wire.as_fd(), router.as_fd(), index)?;
+    let mut on_wire = Rtnl::open_in(wire.as_fd())?;
+    for layout in layout.by_family() {
+        on_router.add_address(&interface, layout.router(rack)?)?;
+        on_wire.add_route(Some(layout.network(rack)?), layout.address_on(SPINE, index)?.address())?;
+    }
+    Ok(())
 }
 
 /// Creates the namespace of a NAT router, with its private link, and plugs it into the wire.
@@ -227,6 +256,16 @@ impl Plug {
         metric: u32,
         layout: Layout,
     ) -> Result<()> {
+        let (mut on_node, interface) = self.lay(wire, node, index)?;
+        for layout in layout.by_family() {
+            on_node.add_address(&interface, layout.address_on(self.link, index)?)?;
+            on_node.add_route_with_metric(None, layout.router(self.link)?.address(), metric)?;
+        }
+        Ok(())
+    }
+
+    /// Creates the cable, and returns a connection to the node's kernel and the interface there.
+    fn lay(&self, wire: BorrowedFd<'_>, node: BorrowedFd<'_>, index: u32) -> Result<(Rtnl, IfName)> {
         let bridge = link(&bridge(self.link))?;
         let (port, interface) = (link(&self.port)?, link(&self.interface)?);
         let mut on_wire = Rtnl::open_in(wire)?;
@@ -241,11 +280,7 @@ impl Plug {
         on_node.set_up(&interface)?;
         on_wire.sync_carrier(&port);
         on_wire.sync_carrier(&bridge);
-        for layout in layout.by_family() {
-            on_node.add_address(&interface, layout.address_on(self.link, index)?)?;
-            on_node.add_route_with_metric(None, layout.router(self.link)?.address(), metric)?;
-        }
-        Ok(())
+        Ok((on_node, interface))
     }
 }
 

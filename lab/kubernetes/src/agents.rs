@@ -214,6 +214,7 @@ impl Agents {
             store: LabStore::default(),
             links: layout.links,
             uplinks: layout.uplinks,
+            racks: None,
             settings,
             next_index,
             nodes: nodes.clone(),

@@ -14,6 +14,7 @@ use tartan_netlab::names::LabName;
 use tartan_netlab::nat::Behind;
 use tartan_netlab::pod::{self, NewPod};
 use tartan_netlab::programs::Programs;
+use tartan_netlab::racks::{RackDesign, Racks};
 use tartan_netlab::router::NewRouter;
 use tartan_netlab::store::{self, LabStore};
 use tartan_netlab::{demo, fault, label, node, respond, router, status, up};
@@ -96,7 +97,11 @@ fn bring_up(lab: &LabName, flags: Up, show: Show) -> Result<()> {
         families: flags.family.list(),
         underlay: underlay.first(),
         is_dual: underlay == Families::Dual,
-        links: flags.links,
+        links: flags.racks.unwrap_or(flags.links),
+        racks: flags.racks.map(|_| Racks {
+            software: flags.software.map_or(router::Software::Bird, Into::into),
+            design: if flags.one_as { RackDesign::OneAs } else { RackDesign::AsPerRack },
+        }),
         uplinks: flags.uplinks,
         nodes: flags.nodes,
         pods: flags.pods,

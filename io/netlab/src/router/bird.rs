@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use super::{Daemon, Setup};
+use super::{Daemon, Neighbor, Setup};
 
 pub(super) const PROGRAM: &str = "/usr/sbin/bird";
 
@@ -24,6 +24,9 @@ pub(super) fn config(setup: &Setup<'_>) -> String {
         "log stderr all;\nrouter id {id};\nprotocol device {{}}\n\
          protocol bfd {{ interface \"*\" {{ interval 200 ms; multiplier 3; }}; }}\n"
     );
+    let export =
+        if setup.relays() { "export all; next hop self ebgp;" } else { "export where source = RTS_STATIC;" };
+    let client = if setup.reflects() { " rr client;" } else { "" };
     for (family, link) in setup.families() {
         let routes = setup.behind(family, |network| format!(" route {network} blackhole;"));
         text += &format!(
@@ -31,9 +34,17 @@ pub(super) fn config(setup: &Setup<'_>) -> String {
              protocol kernel {{ {family} {{ import none; export where source = RTS_BGP; }}; }}\n\
              protocol bgp nodes_{family} {{\n  \
              local as {asn}; neighbor range {link} as {node_as}; direct;\n  \
-             passive on; error wait time 1, 3; bfd graceful;\n  \
-             {family} {{ import all; export where source = RTS_STATIC; }};\n}}\n"
+             passive on; error wait time 1, 3; bfd graceful;{client}\n  \
+             {family} {{ import all; {export} }};\n}}\n"
         );
+        for Neighbor { rack, asn: other, address, .. } in setup.neighbors(family) {
+            text += &format!(
+                "protocol bgp rack{rack}_{family} {{\n  \
+                 local as {asn}; neighbor {address} as {other};\n  \
+                 connect delay time 1; connect retry time 2; error wait time 1, 3;\n  \
+                 {family} {{ import all; export all; }};\n}}\n"
+            );
+        }
     }
     text
 }

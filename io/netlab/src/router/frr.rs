@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use nix::unistd::User;
 
-use super::{Daemon, Setup};
+use super::{Daemon, Neighbor, Setup};
 
 pub(super) const PROGRAM: &str = "/usr/lib/frr/bgpd";
 const BFDD: &str = "/usr/lib/frr/bfdd";
@@ -46,12 +46,22 @@ pub(super) fn config(setup: &Setup<'_>) -> String {
     );
     for (family, link) in setup.families() {
         let networks = setup.behind(family, |network| format!("  network {network}\n"));
+        let mut relaying = String::new();
+        if setup.reflects() {
+            relaying += &format!(
+                "  neighbor nodes-{family} route-reflector-client\n  neighbor nodes-{family} next-hop-self\n"
+            );
+        }
+        for Neighbor { asn, address, .. } in setup.neighbors(family) {
+            text += &format!(" neighbor {address} remote-as {asn}\n neighbor {address} timers connect 2\n");
+            relaying += &format!("  neighbor {address} activate\n");
+        }
         text += &format!(
             " neighbor nodes-{family} peer-group\n neighbor nodes-{family} remote-as {node_as}\n \
              neighbor nodes-{family} bfd profile nodes\n \
              neighbor nodes-{family} bfd check-control-plane-failure\n \
              bgp listen range {link} peer-group nodes-{family}\n \
-             address-family {family} unicast\n{networks}  neighbor nodes-{family} activate\n \
+             address-family {family} unicast\n{networks}  neighbor nodes-{family} activate\n{relaying} \
              exit-address-family\n"
         );
     }

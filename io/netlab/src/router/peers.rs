@@ -35,7 +35,8 @@ pub(super) fn bgp(network: &ClusterNetwork) -> Result<Bgp> {
     bgp.with_context(|| Usage("this lab has no BGP; bring one up: tartan lab up --preset calico".into()))
 }
 
-fn ask_first<T: serde::de::DeserializeOwned>(lab: &LabName, request: &Request) -> Result<T> {
+/// Sends a request to the first agent that runs.
+pub(crate) fn ask_first<T: serde::de::DeserializeOwned>(lab: &LabName, request: &Request) -> Result<T> {
     let state = state::load(lab)?;
     let first =
         state.running().next().with_context(|| Unreachable(format!("lab {lab}: no agent is running")))?;

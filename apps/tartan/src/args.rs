@@ -269,7 +269,9 @@ Examples:
     /// Print the manifest that installs Tartan in a Kubernetes cluster
     Manifest(Manifest),
     /// Convert another network plugin's configuration to Tartan objects
-    #[command(after_help = "Example:\n  tartan import flannel net-conf.json")]
+    #[command(
+        after_help = "Examples:\n  tartan import flannel net-conf.json\n  tartan import calico export/"
+    )]
     Import {
         /// Whose configuration it is
         #[command(subcommand)]
@@ -416,6 +418,18 @@ Keys that Tartan ignores or interprets differently are listed on standard error.
         /// The name of the network
         #[arg(long, default_value = "default")]
         name: NetworkName,
+    },
+    /// Convert an export of a Calico cluster to a ClusterNetwork
+    #[command(after_help = "\
+Examples:
+  tartan import calico export/ > network.yaml
+  kubectl get installations,ippools,felixconfigurations -o yaml | tartan import calico
+
+Standard error reports each setting as kept, changed or without effect, and lists the ports to open. docs/guides/moving-from-calico.md has the details.")]
+    Calico {
+        /// A file, a directory, or - for standard input
+        #[arg(value_name = "FILE|DIR|-", default_value = "-")]
+        path: PathBuf,
     },
 }
 

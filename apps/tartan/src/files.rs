@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tartan_objects::object::Object;
 use thiserror::Error;
 
-use crate::manifest::{self, Manifest, Reading};
+use crate::manifest::{self, Manifest, Reading, Surveyed};
 use crate::output::say;
 
 /// The longest file that is read: 32 MiB. Objects for Tartan often stand among much larger ones.
@@ -49,6 +49,19 @@ pub(crate) fn read_offline(paths: &[PathBuf]) -> Result<Vec<Object>, BadInput> {
 pub(crate) fn read_with_documents(paths: &[PathBuf]) -> Result<Manifest, BadInput> {
     let how = Reading { as_pods: true, keeps_documents: true, ..Reading::default() };
     read_all(paths, &how).map_err(|wrong| BadInput::File(wrong.join("\n")))
+}
+
+/// Returns every object in a file or folder, of whatever kind, including those that `apply` would reject.
+///
+/// # Errors
+/// If a file cannot be read, or is not YAML or JSON.
+pub(crate) fn survey(path: &Path) -> Result<Vec<Surveyed>, BadInput> {
+    let how = Reading { surveys: true, in_folder: path.is_dir(), ..Reading::default() };
+    let mut all = Vec::new();
+    for file in sources(path) {
+        all.extend(file.and_then(|file| parse(&file, &how)).map_err(BadInput::File)?.1.surveyed);
+    }
+    Ok(all)
 }
 
 fn read_all(paths: &[PathBuf], how: &Reading) -> Result<Manifest, Vec<String>> {

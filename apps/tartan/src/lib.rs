@@ -15,6 +15,7 @@ mod fleet;
 mod flows;
 mod get;
 mod help;
+mod import;
 mod items;
 mod kinds;
 mod kubectl;

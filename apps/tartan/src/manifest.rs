@@ -30,6 +30,8 @@ pub(crate) struct Reading {
     pub(crate) as_pods: bool,
     /// Everything is also kept as it is written, whoever it is for. It need not be an object.
     pub(crate) keeps_documents: bool,
+    /// Nothing is refused or warned about. Every object goes into [`Manifest::surveyed`] instead.
+    pub(crate) surveys: bool,
     /// The budget for alias expansion, shared by all files of a command.
     pub(crate) aliases: AliasBudget,
 }
@@ -44,8 +46,18 @@ pub(crate) struct Manifest {
     pub(crate) warnings: Vec<String>,
     /// Everything as it is written, each part of a list by itself, if [`Reading::keeps_documents`] says so.
     pub(crate) documents: Vec<(Value, Source)>,
+    /// Every object of any kind, if [`Reading::surveys`] says so.
+    pub(crate) surveyed: Vec<Surveyed>,
     /// There was a list, also if nothing is in it.
     pub(crate) has_list: bool,
+}
+
+/// An object as it is written, and what Tartan makes of it.
+#[derive(Debug)]
+pub(crate) struct Surveyed {
+    pub(crate) written: Value,
+    /// The object, or why `apply` rejects it. None if it is for another program.
+    pub(crate) read: Option<Result<Object, String>>,
 }
 
 /// As much of an object as tells what to do with it.
@@ -85,7 +97,11 @@ pub(crate) fn read(file: &str, text: &str, how: &Reading) -> Result<Manifest, St
         }
     }
     let may_be_empty = manifest.has_list || (how.in_folder && !how.strict);
-    if manifest.objects.is_empty() && manifest.skipped.is_empty() && !may_be_empty {
+    if manifest.objects.is_empty()
+        && manifest.skipped.is_empty()
+        && manifest.surveyed.is_empty()
+        && !may_be_empty
+    {
         return Err(ObjectError::Empty { file: file.into() }.to_string());
     }
     Ok(manifest)
@@ -133,6 +149,15 @@ impl Manifest {
             let mut items = items.iter().map(|item| head.name_kind(item.behind(part.offset)));
             return items.try_for_each(|item| self.add(file, &item, how, depth + 1));
         }
+        if how.surveys {
+            let written: Value =
+                object::from_yaml(&part.text).map_err(|error| located(file, part, &error))?;
+            let is_ours = head.kind.is_some() && !head.is_of_others();
+            let read =
+                is_ours.then(|| objects_of(file, part, &head, how).map(|mut all| all.pop()).transpose());
+            self.surveyed.extend(written.is_object().then(|| Surveyed { written, read: read.flatten() }));
+            return Ok(());
+        }
         if how.keeps_documents {
             // What is no YAML is refused below, if it is for Tartan.
             let value = object::from_yaml(&part.text);
@@ -166,6 +191,12 @@ impl Manifest {
         if !how.strict && head.is_of_others() {
             if let Some(advice) = kinds::replacement(version, kind) {
                 self.warnings.push(format!("{file}:{first}: {} is not enforced: {advice}", head.full_kind()));
+            }
+            if kind == "Installation"
+                && version.is_some_and(|version| version.starts_with("operator.tigera.io/"))
+            {
+                let advice = "convert it to a ClusterNetwork with `tartan import calico`";
+                self.warnings.push(format!("{file}:{first}: Installation has no effect: {advice}"));
             }
             *self.skipped.entry(head.full_kind()).or_default() += 1;
             return Ok(());

@@ -2,7 +2,7 @@
 
 mod config;
 pub(crate) mod docker;
-mod firewall;
+pub(crate) mod firewall;
 mod interrupt;
 mod mesh_join;
 pub(crate) mod network;

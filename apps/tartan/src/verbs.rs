@@ -13,10 +13,9 @@ use tartan_api::VERSION;
 use tartan_api::mesh::MeshStatus;
 use tartan_api::rpc::Request;
 use tartan_api::verb::{BgpRouteRow, DeniedConnection, DeniedRow, EndingConnection, IpamRow, Status};
-use tartan_model::{Cidr, Name, NetworkName};
-use tartan_objects::flannel;
+use tartan_model::{Cidr, Name};
 
-use crate::args::{BgpVerb, Check, Cli, ImportVerb, NetworkVerb, NodeVerb, PolicyVerb, Shared, Verb};
+use crate::args::{BgpVerb, Check, Cli, NetworkVerb, NodeVerb, PolicyVerb, Shared, Verb};
 use crate::ask::Agent;
 use crate::bundle::Place;
 use crate::manifest::Reading;
@@ -27,8 +26,8 @@ use crate::prompt::Prompt;
 use crate::table::{self, Rows};
 use crate::usage::Usage;
 use crate::{
-    apply, bundle, check, cluster, delete, explain, files, flows, get, kubernetes, lab, mesh, node, pages,
-    policy, router, setup, ui, uninstall,
+    apply, bundle, check, cluster, delete, explain, files, flows, get, import, kubernetes, lab, mesh, node,
+    pages, policy, router, setup, ui, uninstall,
 };
 
 /// How often `denied -f` looks.
@@ -165,7 +164,7 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
             };
         }
         Verb::Manifest(args) => kubernetes::print_manifest(shared.output, &args)?,
-        Verb::Import { verb: ImportVerb::Flannel { file, name } } => import_flannel(&shared, &file, &name)?,
+        Verb::Import { verb } => import::run(shared.output, &verb)?,
         Verb::Node { verb: NodeVerb::Label { name, changes } } => {
             let labelled = node::label(&agent(&shared)?, name, &changes)?;
             show(&shared, &labelled, || labelled.text())?;
@@ -427,17 +426,4 @@ fn status(shared: &Shared) -> Result<ExitCode> {
     let status: Status = agent(shared)?.ask(&Request::Status)?;
     show(shared, &status, || table::status(&status))?;
     Ok(code(status.healthy))
-}
-
-fn import_flannel(shared: &Shared, file: &Path, network: &NetworkName) -> Result<()> {
-    let (name, text) = files::text(file).map_err(files::BadInput::File)?;
-    let imported = flannel::import(&text, network)
-        .map_err(|error| files::BadInput::File(flannel::within(&name, error.at(), &error)))?;
-    for word in &imported.words {
-        say(format_args!("{}", flannel::within(&name, word.at, word)));
-    }
-    match shared.output {
-        Output::Json => print(&json(&imported.network)?),
-        Output::Table | Output::Wide | Output::Yaml => print(&serde_saphyr::to_string(&imported.network)?),
-    }
 }

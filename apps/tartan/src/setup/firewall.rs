@@ -13,15 +13,15 @@ use super::mesh_join::MESH_PORT;
 const SLEEVE_PORT: u16 = 8473;
 
 /// Ports of this node that packets come to.
-pub(super) struct Ports {
+pub(crate) struct Ports {
     /// Who sends them.
     pub(super) senders: Senders,
     /// What is spoken there.
     pub(super) what: &'static str,
     /// Their numbers, each behind its protocol: `udp` or `tcp`.
-    pub(super) numbers: Vec<(&'static str, u16)>,
+    pub(crate) numbers: Vec<(&'static str, u16)>,
     /// Whether packets of IPsec come, too, which have a protocol of their own and no port.
-    pub(super) has_esp: bool,
+    pub(crate) has_esp: bool,
 }
 
 /// Who sends packets to this node.
@@ -35,19 +35,20 @@ pub(super) enum Senders {
 
 impl Ports {
     /// Those by which nodes reach each other in a network; without one, those of the usual network.
-    pub(super) fn of_nodes(network: Option<&Network>, is_mesh: bool) -> Ports {
+    pub(crate) fn of_nodes(network: Option<&Network>, is_mesh: bool) -> Ports {
         let mut numbers: Vec<(&'static str, u16)> = Vec::new();
         let bgp = network.and_then(|network| network.bgp.as_ref());
         if let Some(bgp) = bgp {
             numbers.push(("tcp", 179));
             let has_bfd = bgp.bfd || bgp.peers.iter().any(|router| router.bfd);
             numbers.extend(has_bfd.then_some(("udp", 3784)));
-        } else {
+        }
+        let by_vxlan = network.is_some_and(|network| network.paths.contains(&tartan_model::Path::Vxlan));
+        if bgp.is_none() || by_vxlan {
             let vxlan = network.map_or_else(Vxlan::default, |network| network.vxlan);
             numbers.push(("udp", vxlan.port.get()));
         }
         let by_agents = network.is_some_and(|network| network.paths.iter().any(|path| path.is_by_agents()));
-        let by_vxlan = network.is_some_and(|network| network.paths.contains(&tartan_model::Path::Vxlan));
         let is_encrypted = network.is_some_and(|network| network.encryption != Encryption::Off);
         // Nodes agree on keys there, and packets take the sleeve where IPsec does not pass.
         if is_mesh || is_encrypted || by_agents {
@@ -58,6 +59,7 @@ impl Ports {
         }
         let what = match bgp {
             _ if is_mesh => "mesh traffic",
+            Some(_) if by_vxlan => "BGP, VXLAN",
             Some(_) => "BGP",
             None => "VXLAN",
         };

@@ -1,0 +1,75 @@
+//! The report of an import: what becomes of each setting, and which ports to open.
+
+use std::fmt;
+
+use serde_json::Value;
+
+/// Longer values are cut off in the report.
+const MAX_VALUE: usize = 80;
+
+/// What becomes of a setting. The report lists them in this order, so that the last lines matter most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fate {
+    Kept,
+    Changed,
+    WithoutEffect,
+}
+
+/// The fate of a setting, and an explanation, which may be empty.
+pub(super) type Verdict = (Fate, String);
+
+pub(super) fn kept(note: &str) -> Verdict {
+    (Fate::Kept, note.into())
+}
+
+pub(super) fn changed(note: &str) -> Verdict {
+    (Fate::Changed, note.into())
+}
+
+pub(super) fn without_effect(note: &str) -> Verdict {
+    (Fate::WithoutEffect, note.into())
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    lines: Vec<(Fate, String)>,
+    /// The traffic that firewalls between nodes must allow.
+    pub(super) ports: Vec<String>,
+}
+
+impl Report {
+    /// Records the fate of something that is not a single setting.
+    pub(super) fn add(&mut self, subject: &str, (fate, note): Verdict) {
+        let line = if note.is_empty() { subject.into() } else { format!("{subject}: {note}") };
+        self.lines.push((fate, line.replace(char::is_control, " ")));
+    }
+
+    /// Records the fate of one key of an object.
+    pub(super) fn setting(&mut self, object: &str, key: &str, value: &Value, verdict: Verdict) {
+        let mut text =
+            value.as_str().filter(|text| !text.is_empty()).map_or_else(|| value.to_string(), Into::into);
+        if let Some((end, _)) = text.char_indices().nth(MAX_VALUE) {
+            text.replace_range(end.., "...");
+        }
+        self.add(&format!("{object} {key}={text}"), verdict);
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (fate, word) in
+            [(Fate::Kept, "kept"), (Fate::Changed, "changed"), (Fate::WithoutEffect, "without effect")]
+        {
+            for (_, line) in self.lines.iter().filter(|(of, _)| *of == fate) {
+                writeln!(f, "{word}: {line}")?;
+            }
+        }
+        write!(f, "ports to open between nodes: {}", self.ports.join(", "))
+    }
+}
+
+/// Returns the keys of an object that have a value.
+pub(super) fn entries(object: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
+    let all = object.and_then(Value::as_object).into_iter().flatten();
+    all.map(|(key, value)| (key.as_str(), value)).filter(|(_, value)| !value.is_null())
+}

@@ -20,6 +20,7 @@ mod notification;
 mod open;
 mod password;
 mod path;
+mod path_list;
 mod prefix;
 mod refresh;
 mod report;

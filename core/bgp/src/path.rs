@@ -43,3 +43,11 @@ pub struct Path {
     /// It is of before the peer's restart, or the peer is announcing all its paths again.
     pub is_stale: bool,
 }
+
+impl Path {
+    /// Returns true if both paths came in one message, and the filters treated them alike.
+    pub(crate) fn is_twin_of(&self, other: &Path) -> bool {
+        Arc::ptr_eq(&self.attributes, &other.attributes)
+            && (self.peer, self.id, self.verdict) == (other.peer, other.id, other.verdict)
+    }
+}

@@ -65,8 +65,8 @@ pub struct SessionChange {
 pub struct LearnedRoute {
     /// The LOCAL_PREF that these paths have in common; the highest is the best.
     pub preference: u32,
-    /// Each peer with a next hop that it announces. Empty if there is no route any more.
-    pub next_hops: BTreeSet<(IpAddr, IpAddr)>,
+    /// Each peer with a next hop that it announces, in order. Empty if there is no route any more.
+    pub next_hops: Vec<(IpAddr, IpAddr)>,
 }
 
 /// A peer as people see it.
@@ -432,8 +432,16 @@ impl Speaker {
     /// Reports and announces what changed in the table.
     fn settle(&mut self, now: Moment) {
         let touched = self.table.take_touched();
+        // The prefixes of one message often have the same paths, so the choice is made once for all of them.
+        let (mut compared, mut route): (&[Path], _) = (&[], LearnedRoute::default());
         for prefix in &touched {
-            self.outputs.push(Output::Route(*prefix, learned(&self.table, prefix)));
+            let paths = self.table.paths(prefix);
+            if paths.len() != compared.len()
+                || !paths.iter().zip(compared).all(|(one, other)| one.is_twin_of(other))
+            {
+                (compared, route) = (paths, learned(&self.table, prefix));
+            }
+            self.outputs.push(Output::Route(*prefix, route.clone()));
         }
         if !touched.is_empty() {
             self.announce(&touched, Export::All);
@@ -457,10 +465,11 @@ impl Peer {
 fn learned(table: &Table, prefix: &Cidr) -> LearnedRoute {
     let Some(BestPaths { best, equal }) = table.best(prefix) else { return LearnedRoute::default() };
     let next_hop = |path: &Path| Some((table.facts(path.peer)?.address, next_hop_of(&path.attributes)));
-    LearnedRoute {
-        preference: best.attributes.preference(),
-        next_hops: equal.into_iter().filter_map(next_hop).collect(),
-    }
+    let mut next_hops = Vec::with_capacity(equal.len());
+    next_hops.extend(equal.into_iter().filter_map(next_hop));
+    next_hops.sort_unstable();
+    next_hops.dedup();
+    LearnedRoute { preference: best.attributes.preference(), next_hops }
 }
 
 /// A link-local next hop is used only where there is no other.

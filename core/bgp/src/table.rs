@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 
+use hashbrown::DefaultHashBuilder;
+use indexmap::IndexMap;
 use tartan_model::{Cidr, Family};
 
 use crate::attribute::Attributes;
 use crate::choice::{Candidate, Rejection, choose};
 use crate::filter::{Action, Filter, PeerKind, Route, decide};
 use crate::path::{Path, PeerFacts, PeerId};
+use crate::path_list::PathList;
 use crate::prefix::Nlri;
 
 /// How many paths to each prefix a peer may announce, as an average over as many prefixes as it may announce.
@@ -28,8 +31,9 @@ pub struct BestPaths<'a> {
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     peers: BTreeMap<PeerId, Peer>,
-    paths: BTreeMap<Cidr, Vec<Path>>,
-    touched: BTreeSet<Cidr>,
+    paths: IndexMap<Cidr, PathList, DefaultHashBuilder>,
+    /// The prefixes whose paths have changed, possibly with repetitions.
+    touched: Vec<Cidr>,
 }
 
 #[derive(Debug, Clone)]
@@ -45,7 +49,9 @@ struct Peer {
 impl Peer {
     /// Applies the import filters to a path.
     fn filter(&self, prefix: &Cidr, path: &mut Path) {
-        path.attributes = path.received.clone();
+        if !Arc::ptr_eq(&path.attributes, &path.received) {
+            path.attributes = path.received.clone();
+        }
         if self.facts.role.is_some_and(|role| role.leaks(self.facts.asn, &path.received)) {
             path.verdict = Action::RejectLeak;
             return;
@@ -77,7 +83,7 @@ impl Table {
         for (prefix, paths) in &mut self.paths {
             for path in paths.iter_mut().filter(|path| path.peer == peer) {
                 from.filter(prefix, path);
-                self.touched.insert(*prefix);
+                self.touched.push(*prefix);
             }
         }
     }
@@ -118,12 +124,10 @@ impl Table {
             None => {
                 from.prefixes += usize::from(paths.iter().all(|path| path.peer != peer));
                 from.paths += 1;
-                // Most prefixes have one path.
-                paths.reserve_exact(1);
                 paths.push(path);
             }
         }
-        self.touched.insert(prefix);
+        self.touched.push(prefix);
     }
 
     /// Removes a peer's path.
@@ -140,7 +144,7 @@ impl Table {
     /// Marks a peer's paths of a family as stale until the peer announces them again.
     pub fn expect_again(&mut self, peer: PeerId, family: Family) {
         let of_family = self.paths.iter_mut().filter(|(prefix, _)| prefix.family() == family);
-        for path in of_family.flat_map(|(_, paths)| paths).filter(|path| path.peer == peer) {
+        for path in of_family.flat_map(|(_, paths)| paths.iter_mut()).filter(|path| path.peer == peer) {
             path.is_stale = true;
         }
     }
@@ -158,17 +162,19 @@ impl Table {
 
     /// Returns the prefixes whose paths changed since this was last asked.
     pub fn take_touched(&mut self) -> BTreeSet<Cidr> {
-        mem::take(&mut self.touched)
+        mem::take(&mut self.touched).into_iter().collect()
     }
 
-    /// All prefixes.
+    /// All prefixes, in order.
     pub fn prefixes(&self) -> impl Iterator<Item = &Cidr> {
-        self.paths.keys()
+        let mut prefixes: Vec<&Cidr> = self.paths.keys().collect();
+        prefixes.sort_unstable();
+        prefixes.into_iter()
     }
 
     /// All paths to a prefix.
     pub fn paths(&self, prefix: &Cidr) -> &[Path] {
-        self.paths.get(prefix).map_or(&[], Vec::as_slice)
+        self.paths.get(prefix).map_or(&[], |paths| paths)
     }
 
     /// Chooses between the paths to a prefix.
@@ -199,7 +205,9 @@ impl Table {
             reject(path, rejection);
             None
         };
-        let all: Vec<Candidate<'a>> = self.paths(prefix).iter().filter_map(candidate).collect();
+        let paths = self.paths(prefix);
+        let mut all: Vec<Candidate<'a>> = Vec::with_capacity(paths.len());
+        all.extend(paths.iter().filter_map(candidate));
         let left = choose(all, reject);
         let equal: Vec<&Path> = left.iter().map(|(path, _)| *path).collect();
         let (best, _) = left.into_iter().min_by_key(|(path, facts)| {
@@ -211,13 +219,14 @@ impl Table {
 
     /// Removes the paths of a peer that `is_gone` selects.
     fn remove_all(&mut self, peer: PeerId, is_gone: impl Fn(&Cidr, &Path) -> bool) {
-        let has_gone = |(prefix, paths): &(&Cidr, &Vec<Path>)| {
+        let has_gone = |(prefix, paths): &(&Cidr, &PathList)| {
             paths.iter().any(|path| path.peer == peer && is_gone(prefix, path))
         };
         let prefixes: Vec<Cidr> = self.paths.iter().filter(has_gone).map(|(prefix, _)| *prefix).collect();
         for prefix in prefixes {
             self.remove(peer, &prefix, |path| is_gone(&prefix, path));
         }
+        self.paths.shrink_to(2 * self.paths.len());
     }
 
     /// Removes the paths of a peer to a prefix that `is_gone` selects.
@@ -234,9 +243,9 @@ impl Table {
             from.prefixes -= usize::from(paths.iter().all(|path| path.peer != peer));
         }
         if paths.is_empty() {
-            self.paths.remove(prefix);
+            self.paths.swap_remove(prefix);
         }
-        self.touched.insert(*prefix);
+        self.touched.push(*prefix);
     }
 }
 

@@ -34,7 +34,8 @@ pub(super) fn decision(
             cluster.pod_at(other).is_some_and(|pod| cluster.is_subject(subject, pod))
         }
         ClusterPeer::Networks(networks) => networks.iter().any(|network| network.contains(other)),
-        ClusterPeer::Unknown => false,
+        // The reference models no Kubernetes nodes.
+        ClusterPeer::Nodes(_) | ClusterPeer::Unknown => false,
     };
     let matches_protocol = |protocol: &ClusterProtocol| match protocol {
         ClusterProtocol::Port(port) => {

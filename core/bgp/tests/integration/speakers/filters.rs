@@ -64,7 +64,7 @@ fn a_plan_tells_what_new_settings_do_to_routes() {
     assert_eq!(speaker.plan(&BTreeMap::new()).len(), 2);
     assert_eq!(net.next_hops(2, PREFIX), [address(1)], "nothing has changed");
     net.configure(2, 1, |peer| peer.import = without_ipv4());
-    let next_hops = BTreeSet::from([(address(1), address(1))]);
+    let next_hops = vec![(address(1), address(1))];
     let returning = LearnedRoute { preference: 100, next_hops };
     assert_eq!(net.speakers[&address(2)].plan(&with(Vec::new())), [(cidr(PREFIX), returning)]);
 }

@@ -54,7 +54,7 @@ fn all_equal_paths_of_a_peer_are_used() {
     assert_eq!(next_hops_after(&announce(1, 2)), [address(2)]);
     assert_eq!(next_hops_after(&announce(2, 3)), [address(2), address(3)]);
     assert_eq!(next_hops_after(&announce(2, 4)), [address(2), address(4)], "it replaces a path");
-    let next_hops = BTreeSet::from([(router, address(2)), (router, address(4))]);
+    let next_hops = vec![(router, address(2)), (router, address(4))];
     let both = Output::Route(cidr("10.2.0.0/24"), LearnedRoute { preference: 100, next_hops });
     assert_eq!(next_hops_after(&withdraw(1)), [address(4)]);
     assert!(speaker.take_outputs().contains(&both));

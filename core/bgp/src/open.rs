@@ -108,6 +108,7 @@ mod tests {
             router_id: Ipv4Addr::new(10, 0, 0, 1),
             capabilities: Capabilities {
                 families: BTreeSet::from(Family::ALL),
+                has_other_families: false,
                 route_refresh: true,
                 enhanced_refresh: true,
                 ipv4_by_ipv6: true,

@@ -42,8 +42,9 @@ impl Lab {
         self.wait_until_healthy(&[node]);
     }
 
+    /// Starts a node's agent with the programs of a folder, and waits until it answers.
     #[track_caller]
-    fn start_agent_of(&self, folder: &Path, node: &str) {
+    pub fn start_agent_of(&self, folder: &Path, node: &str) {
         let (lab, node) = self.names(node);
         let programs = Programs::within(folder).expect("all programs");
         agent::start(&lab, &node, &programs).expect("it starts");

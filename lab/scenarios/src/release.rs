@@ -1,6 +1,9 @@
 //! Earlier builds, which `cargo xtask releases` puts into a cache.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
 
 /// The cache, below the home directory.
 const CACHE: &str = ".cache/tartan-releases";
@@ -13,6 +16,19 @@ pub fn release_0_1_0() -> Option<PathBuf> {
 /// Returns the directory with the Debian package of commit 54023dff. If it was not built, prints that the test is skipped.
 pub fn package_54023dff() -> Option<PathBuf> {
     cached("54023dff", crate::package::PACKAGE)
+}
+
+/// Returns a directory with the programs of commit 54023dff, unpacked from its package.
+pub fn programs_of_54023dff() -> Option<TempDir> {
+    let package = package_54023dff()?.join(crate::package::PACKAGE);
+    // /tmp may be mounted with `noexec`.
+    let folder = tempfile::tempdir_in(crate::programs()).expect("a directory");
+    crate::run_command(Command::new("dpkg-deb").arg("-x").arg(package).arg(folder.path())).ok();
+    for program in ["usr/bin/tartan", "usr/sbin/tartand", "usr/lib/cni/tartan-cni"].map(Path::new) {
+        let name = program.file_name().expect("a name");
+        std::fs::rename(folder.path().join(program), folder.path().join(name)).expect("the program");
+    }
+    Some(folder)
 }
 
 fn cached(build: &str, file: &str) -> Option<PathBuf> {

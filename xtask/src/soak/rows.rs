@@ -159,6 +159,11 @@ const ROWS: &[Row] = &[
     )
     .of("installs", "presets::")
     .needs(image),
+    row("load-balancers", "a client behind a router reaches LoadBalancer Services, also after the assigning agent dies")
+        .of("installs", "load_balancers::")
+        .needs(image),
+    row("borrowing", "three nodes fill a pool of one block while agents are killed, also beside an older agent")
+        .of("calico", "borrowing::three_nodes_fill_one_block_"),
     row("helm", "Helm installs into an existing namespace, and upgrades change only the keys that they name")
         .of("installs", "helm::")
         .needs(image),

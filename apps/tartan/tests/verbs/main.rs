@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test ends at what it did not expect")]
 
 mod bgp;
+mod calico;
 mod called;
 mod check;
 mod guide;

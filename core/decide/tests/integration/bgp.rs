@@ -256,7 +256,12 @@ fn service_ranges_are_announced_but_not_imported() {
     // The address of a Service with a local traffic policy is announced only by nodes that have one of its endpoints.
     let mut local = world(1, &objects);
     let addresses: [IpAddr; 2] = ["10.96.0.7", "198.51.100.7"].map(|address| address.parse().unwrap());
-    local.apply(Update::LocalServices(addresses.into())).unwrap();
+    local
+        .apply(Update::Services(tartan_decide::ServiceAddresses {
+            local: addresses.into(),
+            ..Default::default()
+        }))
+        .unwrap();
     let announced: Vec<Cidr> = query::bgp_prefixes(&local).into_keys().collect();
     assert_eq!(announced, [services, "10.96.0.7/32".parse().unwrap(), pods]);
     let rule = Rule { cidr: Some((CidrOperator::In, services)), ..Rule::new(Action::RejectService) };

@@ -306,6 +306,10 @@ fn container_resolves_names_only_in_its_own_networks() {
 struct NoRoutes;
 
 impl RoutingState for NoRoutes {
+    fn is_routed(&self, _: &NodeId) -> bool {
+        false
+    }
+
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }

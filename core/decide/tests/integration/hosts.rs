@@ -207,6 +207,10 @@ fn conditions_report_ineffective_objects() {
 struct NoRoutes;
 
 impl RoutingState for NoRoutes {
+    fn is_routed(&self, _: &NodeId) -> bool {
+        false
+    }
+
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }

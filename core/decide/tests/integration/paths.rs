@@ -484,6 +484,10 @@ struct StubRoutes {
 }
 
 impl RoutingState for StubRoutes {
+    fn is_routed(&self, _: &NodeId) -> bool {
+        false
+    }
+
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow> {
         let dst: Cidr = self.learned?.parse().unwrap();
         dst.contains(to).then(|| RouteRow {

@@ -312,6 +312,10 @@ fn changes_invalidate_cached_answers() {
 struct NoRoutes;
 
 impl RoutingState for NoRoutes {
+    fn is_routed(&self, _: &NodeId) -> bool {
+        false
+    }
+
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }

@@ -105,6 +105,7 @@ mod tests {
                 unreachable: None,
                 knows: tartan_model::KNOWN_KINDS,
                 health: Some(Box::default()),
+                loans: None,
             },
             pod_cidrs: written.pod_cidrs(),
             bgp: written.bgp(),

@@ -160,6 +160,7 @@ spec:
                 service_mesh: Some(false),
                 fast_path: None,
                 flow_log: None,
+                node_source_address: None,
             },
             ..cluster_network("default")
         }
@@ -368,6 +369,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
             service_mesh: policy.filter(|is_on| *is_on),
             fast_path: None,
             flow_log: None,
+            node_source_address: None,
         }
     })
 }

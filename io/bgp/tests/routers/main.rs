@@ -69,7 +69,7 @@ impl Security {
 fn desired(kind: Kind, security: Security) -> Desired {
     let peer = PeerConfig {
         password: security.password.and_then(|password| Password::new(password.as_bytes())),
-        ttl_security: security.ttl.then_some(std::num::NonZeroU8::MIN),
+        ttl_security: security.ttl.then_some(NonZeroU8::MIN),
         ..PeerConfig::new(kind.router_as, 100)
     };
     let timing = Timing { interval: Duration::from_millis(200), multiplier: NonZeroU8::new(3).unwrap() };

@@ -168,7 +168,9 @@ impl Line {
                 Output::Route(prefix, route) if route.next_hops.is_empty() => {
                     self.routes.remove(&prefix);
                 }
-                Output::Route(prefix, route) => drop(self.routes.insert(prefix, route.next_hops)),
+                Output::Route(prefix, route) => {
+                    drop(self.routes.insert(prefix, route.next_hops.into_iter().collect()))
+                }
                 Output::Settled => {}
             }
         }

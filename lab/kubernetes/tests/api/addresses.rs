@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
 use tartan_model::Cidr;
-use tartan_scenarios::wait_until;
+use tartan_scenarios::fill::{Fill, ONE_BLOCK};
+use tartan_scenarios::{Lab, programs, wait_until};
 
 use crate::stage::{CATCH_UP, answers, netns, on_newest, wait_until_full};
 
@@ -43,6 +44,17 @@ fn nodes_without_ranges_claim_blocks() {
             blocks.iter().map(|block| block["spec"][key].as_str().unwrap()).collect()
         };
         assert_eq!((of("nodeName"), of("cidr").len()), (BTreeSet::from(["n1", "n2"]), blocks.len()));
+    });
+}
+
+#[test]
+fn three_nodes_fill_one_block() {
+    on_newest("fill", &[&[], &[], &[]], &["preset=calico", ONE_BLOCK], |agents| {
+        let (lab, programs) = (Lab::borrowed(&agents.name().to_string()), programs());
+        let nodes = ["n1", "n2", "n3"].map(|node| (node, programs.as_path()));
+        let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
+        let kills = Fill { lab: &lab, nodes: &nodes, add: &add }.check(0);
+        println!("{kills} agents were killed");
     });
 }
 

@@ -11,4 +11,5 @@
 mod common;
 mod distributions;
 mod helm;
+mod load_balancers;
 mod presets;

@@ -41,9 +41,9 @@ fn forged_packets_from_the_underlay_are_dropped_and_counted() {
     let on_node = inside(&lab.netns("n1"), || UdpSocket::bind((own, PORT))).unwrap();
     on_node.set_nonblocking(true).unwrap();
     let forged = || {
-        [&p2, &near].into_iter().for_each(|from| forge(&lab, "n1", from, &p1.addresses, PORT));
-        forge(&lab, "n1", &p2, &[own], SERVICE);
-        forge(&lab, "n1", &p2, &[own], PORT);
+        [&p2, &near].into_iter().for_each(|from| forge(&lab, ("n1", 0), from, &p1.addresses, PORT));
+        forge(&lab, ("n1", 0), &p2, &[own], SERVICE);
+        forge(&lab, ("n1", 0), &p2, &[own], PORT);
         let at_pod = server.arrivals().len();
         (at_pod, std::iter::from_fn(|| on_node.recv(&mut [0; 64]).ok()).count())
     };

@@ -37,8 +37,8 @@ use tartan_scenarios::{Lab, Run, lock};
 
 use crate::plan::Plan;
 
-/// The seeds of CI. Together they have every preset and store and a NAT router, and each check fails without what it guards.
-const SEEDS: [u64; 10] = [0, 1, 3, 8, 9, 10, 12, 38, 42, 51];
+/// The seeds of CI. Together they have every preset and store, a NAT router and racks, and each check fails without what it guards.
+const SEEDS: [u64; 11] = [0, 1, 3, 7, 8, 9, 10, 12, 38, 42, 51];
 /// How many labs run at once. They wait most of their time.
 const LABS: usize = 5;
 /// How long to wait for something that must happen.

@@ -126,13 +126,13 @@ impl Server {
 }
 
 /// Sends plain datagrams from the wire to the uplink of a node, with the addresses of a pod as their source.
-pub(crate) fn forge(lab: &Lab, node: &str, from: &Pod, to: &[IpAddr], port: u16) {
+pub(crate) fn forge(lab: &Lab, (node, subnet): (&str, u8), from: &Pod, to: &[IpAddr], port: u16) {
     let link = ip(&lab.netns(node), "link show eth0");
     let bytes = link[0]["address"].as_str().unwrap().split(':').map(|it| u8::from_str_radix(it, 16).unwrap());
     let mac: [u8; 6] = bytes.collect::<Vec<u8>>().try_into().unwrap();
     let wire = netns::open(&lab.netns("wire")).unwrap();
     let socket =
-        PacketSocket::open_in(wire.as_fd(), &tartan_netlab::wire::bridge(0).parse().unwrap()).unwrap();
+        PacketSocket::open_in(wire.as_fd(), &tartan_netlab::wire::bridge(subnet).parse().unwrap()).unwrap();
     for (source, destination) in from.addresses.iter().zip(to) {
         let ethernet = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 9], mac);
         let packet = match (source, destination) {

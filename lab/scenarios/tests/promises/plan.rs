@@ -5,6 +5,7 @@ use std::fmt;
 use tartan_scenarios::Chance;
 
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+pub(crate) const RACK_ROUTERS: [&str; 2] = ["tor1", "tor2"];
 pub(crate) const NAT: &str = "home";
 /// How many steps a plan has, before everything is healed.
 const STEPS: usize = 6;
@@ -32,6 +33,8 @@ pub(crate) struct Setup {
     pub(crate) denial: Denial,
     /// True if `n3` is behind the NAT router [`NAT`].
     pub(crate) has_nat: bool,
+    /// True if `n2` is in another rack than `n1` and `n3`.
+    pub(crate) has_racks: bool,
 }
 
 /// The policy that keeps the denied clients from the server.
@@ -61,6 +64,8 @@ pub(crate) enum Step {
     ForeignRoutes(&'static str),
     /// The BGP router announces each pod's address.
     AnnouncePods,
+    /// A rack's router drops its routes to the pods of the other rack.
+    LoseRoutes(&'static str),
     /// The NAT router forgets its connections.
     FlushNat,
     SetEncryption(&'static str),
@@ -76,6 +81,10 @@ impl Plan {
             // Only an encrypted mesh with the sleeve passes NAT.
             setup =
                 Setup { store: "gossip", encryption: "required", has_router: false, has_nat: true, ..setup };
+        }
+        if seed % 10 == 7 {
+            setup =
+                Setup { preset: "calico", paths: "[direct]", has_router: false, has_racks: true, ..setup };
         }
         let mut steps: Vec<Step> = Vec::new();
         while steps.len() < STEPS {
@@ -102,6 +111,7 @@ impl Setup {
             encryption: pick(chance, &ENCRYPTIONS),
             has_host_firewall: chance.below(3) == 0,
             has_nat: false,
+            has_racks: false,
             has_router: preset == "calico" && chance.below(3) > 0,
             denial: pick(chance, &[Denial::Ingress, Denial::CalicoIngress, Denial::CalicoEgress]),
         }
@@ -116,6 +126,11 @@ impl Setup {
             4 => Step::Kill(other),
             5 => Step::Stop(other),
             6 => Step::Restart(pick(chance, &NODES)),
+            // Faults of the wire are between neighbors on one link.
+            7 if self.has_racks => {
+                pick(chance, &[Step::Partition("n1", "n3"), Step::Partition("tor1", "tor2")])
+            }
+            8 | 11 if self.has_racks => Step::LoseRoutes(pick(chance, &RACK_ROUTERS)),
             7 => pick(chance, &[Step::Partition("n1", plug(other)), Step::Partition("n2", plug("n3"))]),
             8 => Step::BlockUdp(pick(chance, &[8472, 8473, 8474])),
             9 | 10 => Step::FillDisk(other),
@@ -132,8 +147,11 @@ impl Setup {
 impl Step {
     /// Returns true if it breaks something until the next [`Step::Heal`].
     pub(crate) fn is_fault(self) -> bool {
-        use Step::{BlockUdp, FillDisk, ForeignRoutes, Kill, Partition, Stop};
-        matches!(self, Kill(_) | Stop(_) | Partition(..) | BlockUdp(_) | FillDisk(_) | ForeignRoutes(_))
+        use Step::{BlockUdp, FillDisk, ForeignRoutes, Kill, LoseRoutes, Partition, Stop};
+        matches!(
+            self,
+            Kill(_) | Stop(_) | Partition(..) | BlockUdp(_) | FillDisk(_) | ForeignRoutes(_) | LoseRoutes(_)
+        )
     }
 
     /// Whether a later step makes no sense while this one stands.

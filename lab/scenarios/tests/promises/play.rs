@@ -12,7 +12,7 @@ use tartan_scenarios::policies::{add_pods, only_from};
 use tartan_scenarios::{Lab, Run, Small, Wire, holds_within, programs, run_command};
 
 use crate::packets::{Pod, forge};
-use crate::plan::{Denial, NAT, NODES, Plan, Setup, Step};
+use crate::plan::{Denial, NAT, NODES, Plan, RACK_ROUTERS, Setup, Step};
 use crate::reports::Reports;
 use crate::{TIMEOUT, apply, network_with, on_lab, with_file};
 
@@ -46,6 +46,7 @@ struct Play {
     pods: BTreeMap<&'static str, Pod>,
     /// `apply --wait` has confirmed for all nodes that encryption is required.
     is_required: bool,
+    has_racks: bool,
     /// The ports that confirmed policies close, each with the nodes that `apply --wait` has named.
     closed: BTreeMap<u16, Vec<&'static str>>,
     foreign_routes: Vec<(&'static str, IpAddr)>,
@@ -65,6 +66,7 @@ impl Play {
             disks: BTreeMap::new(),
             pods: names.map(|name| (name, Pod::of(&lab, name))).into(),
             lab,
+            has_racks: setup.has_racks,
             is_required: setup.encryption == "required",
             closed: BTreeMap::new(),
             foreign_routes: Vec::new(),
@@ -142,9 +144,10 @@ impl Play {
     fn check_forgeries(&mut self) {
         let server = self.pods["db"].listen(OPEN);
         // One of another node, and one of the server's own.
-        ["web", "p2"]
-            .iter()
-            .for_each(|pod| forge(&self.lab, "n2", &self.pods[pod], &self.pods["db"].addresses, OPEN));
+        let link = if self.has_racks { 2 } else { 0 };
+        for pod in ["web", "p2"] {
+            forge(&self.lab, ("n2", link), &self.pods[pod], &self.pods["db"].addresses, OPEN);
+        }
         let arrivals = server.arrivals();
         if !arrivals.is_empty() {
             self.violate("encryption", &format!("forged datagrams arrived: {arrivals:?}"));
@@ -216,6 +219,7 @@ impl Play {
             }
             Step::ForeignRoutes(node) => self.add_foreign_routes(node),
             Step::AnnouncePods => announce(lab, self.pods.values().flat_map(|pod| pod.addresses.clone())),
+            Step::LoseRoutes(router) => switch_kernel_routes(lab, router, "disable"),
             Step::FlushNat => lab.flush_router(NAT),
             Step::SetEncryption(encryption) => {
                 let Some(run) = self.change_network("encryption", encryption.into()) else { return };
@@ -243,6 +247,9 @@ impl Play {
                         "static",
                     ]);
                 }
+                for router in RACK_ROUTERS.iter().filter(|_| self.has_racks) {
+                    switch_kernel_routes(lab, router, "enable");
+                }
                 on_lab(lab, "fault clear");
             }
         }
@@ -265,7 +272,13 @@ fn bring_up(seed: u64, setup: &Setup, steps: &[Step]) -> Lab {
     let changes_encryption = steps.iter().any(|step| matches!(step, Step::SetEncryption(_)));
     let Setup { preset, store, family, attachment, paths, encryption, .. } = setup;
     let programs = env::var_os("TARTAN_PROMISE_PROGRAMS").map_or_else(programs, PathBuf::from);
-    let nodes = if setup.has_nat { "--nodes 2 --set encryption=required" } else { "--nodes 3" };
+    let nodes = if setup.has_nat {
+        "--nodes 2 --set encryption=required"
+    } else if setup.has_racks {
+        "--nodes 3 --racks 2"
+    } else {
+        "--nodes 3"
+    };
     let options =
         format!("--preset {preset} --store {store} --family {family} {nodes} --pods 1 --set policy=true");
     let (attachment, paths) = (format!("attachment={attachment}"), format!("paths={paths}"));
@@ -312,6 +325,14 @@ pub(crate) fn small_disk(lab: &Lab, node: &str) -> Small {
     let mut disk = None;
     restart(lab, node, || disk = Some(Small::over(&lab.file(node, "state"), "6m")));
     disk.unwrap()
+}
+
+/// Enables or disables the export of a router's routes to its kernel.
+fn switch_kernel_routes(lab: &Lab, router: &str, verb: &str) {
+    run_command(
+        Command::new("birdc").arg("-s").arg(lab.file(router, "bird.ctl")).args([verb, "\"kernel*\""]),
+    )
+    .ok();
 }
 
 /// Makes the router `r1` announce a route to each of these addresses.

@@ -410,10 +410,10 @@ mod tests {
         };
         let mut take = |slice: &ServiceEndpoints| services.take_endpoints("shop/web-x7", Some(slice), "n1");
         assert_eq!(take(&slice("n2", None)), None);
-        assert_eq!(take(&slice("n1", None)).map(|announced| announced.len()), Some(3));
-        assert_eq!(take(&slice("n1", Some(false))), Some(BTreeSet::new()));
+        assert_eq!(take(&slice("n1", None)).map(|announced| announced.local.len()), Some(3));
+        assert_eq!(take(&slice("n1", Some(false))), Some(ServiceAddresses::default()));
         assert!(take(&slice("n1", Some(true))).is_some());
-        assert_eq!(services.take_service("shop/web", Some(&service("Cluster"))), Some(BTreeSet::new()));
+        assert!(services.take_service("shop/web", Some(&service("Cluster"))).unwrap().local.is_empty());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Filters between speakers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tartan_bgp::filter::{Action, AnyCommunity, CidrOperator, Filter, Operation, Rule};
 use tartan_bgp::{Community, LearnedRoute, PeerConfig, Rejection};

@@ -1,6 +1,7 @@
 //! Speakers that talk to each other in memory, under a clock of data.
 
 mod filters;
+mod foreign;
 mod net;
 mod paths;
 mod reflection;

@@ -1,0 +1,134 @@
+//! Services of type LoadBalancer, reached by a client behind a BGP router.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tartan_kubernetes::{Families, NAMESPACE, Options, run};
+use tartan_scenarios::wait_until;
+
+use crate::common::{PATIENCE, Shared, ask};
+
+/// The nodes' gateway, which sends each prefix to all nodes that announce it.
+const ROUTER: &str = "router id 192.0.2.1; protocol device {}
+    protocol kernel { ipv4 { export all; }; merge paths; }
+    protocol kernel { ipv6 { export all; }; merge paths; }
+    template bgp nodes { local as 65000; passive on; error wait time 1, 2; }
+    protocol bgp from nodes { neighbor range 172.30.0.0/16 as 64512; ipv4 { import all; export none; }; }
+    protocol bgp from nodes { neighbor range fd00:30::/64 as 64512; ipv6 { import all; export none; }; }";
+
+fn calico(kind: &str, name: &str, spec: &Value) -> Value {
+    json!({"apiVersion": "projectcalico.org/v3", "kind": kind, "metadata": {"name": name}, "spec": spec})
+}
+
+fn add_service(cluster: &Shared, name: &str, annotations: &Value, more: &[(&str, &str)]) {
+    let mut spec = json!({"type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack", "selector": {"app": "web"}, "ports": [{"port": 80}]});
+    more.iter().for_each(|(key, value)| spec[*key] = json!(value));
+    let metadata = json!({"name": name, "namespace": "lb", "annotations": annotations});
+    cluster
+        .apply(
+            &json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}).to_string(),
+        )
+        .unwrap();
+}
+
+fn addresses(cluster: &Shared, name: &str) -> Vec<IpAddr> {
+    let service = cluster.json(&["get", "service", name, "--namespace=lb"]);
+    let ingress = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+    ingress.map(|entry| entry["ip"].as_str().unwrap().parse().unwrap()).collect()
+}
+
+/// Waits until a Service has an address in each family, at which the client reaches it.
+#[track_caller]
+fn reached(cluster: &Shared, name: &str) -> Vec<IpAddr> {
+    wait_until(&format!("{name} has addresses"), PATIENCE, || addresses(cluster, name).len() == 2);
+    let client = Path::new(tartan_kernel::netns::DIRECTORY).join(cluster.name().netns("outside"));
+    let all = addresses(cluster, name);
+    for address in &all {
+        wait_until(&format!("{name} answers at {address}"), PATIENCE, || {
+            ask(&client, *address, 80).is_some_and(|answer| answer.starts_with("lb/web "))
+        });
+    }
+    all
+}
+
+fn on_router(cluster: &Shared, words: &[&str]) -> String {
+    run(Command::new("ip").args(["netns", "exec", &cluster.name().netns("wire")]).args(words)).unwrap()
+}
+
+/// Returns how many nodes the router sends packets for an address to.
+fn next_hops(cluster: &Shared, address: IpAddr) -> usize {
+    let family = if address.is_ipv4() { "-4" } else { "-6" };
+    on_router(cluster, &["ip", family, "route", "show", &address.to_string()]).matches("via ").count()
+}
+
+fn holder(cluster: &Shared) -> String {
+    let lease = cluster.json(&["get", "lease", "tartan-load-balancer", "--namespace", NAMESPACE]);
+    lease["spec"]["holderIdentity"].as_str().unwrap().to_owned()
+}
+
+fn install() -> Option<Shared> {
+    let cluster = Shared::bare(Options { family: Families::Dual, ..Options::default() })?;
+    cluster.apply(include_str!("../../../../deploy/calico-crds.yaml")).unwrap();
+    cluster.installed(&["--preset", "calico"]);
+    let [config, socket] =
+        ["bird.conf", "bird.ctl"].map(|name| cluster.control().folder().join(name).display().to_string());
+    std::fs::write(&config, ROUTER).unwrap();
+    on_router(&cluster, &["bird", "-c", &config, "-s", &socket]);
+    let objects = [
+        calico("BGPPeer", "ipv4", &json!({"peerIP": "172.30.255.254", "asNumber": 65000})),
+        calico("BGPPeer", "ipv6", &json!({"peerIP": "fd00:30::ffff:ffff:ffff:fffe", "asNumber": 65000})),
+        calico("IPPool", "lb-ipv4", &json!({"cidr": "198.51.100.0/29", "allowedUses": ["LoadBalancer"]})),
+        calico("IPPool", "lb-ipv6", &json!({"cidr": "2001:db8:1::/120", "allowedUses": ["LoadBalancer"]})),
+    ];
+    cluster.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).unwrap();
+    Some(cluster)
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn services_get_addresses_that_routers_learn() {
+    let Some(cluster) = install() else { return };
+    let namespace = cluster.namespace("lb");
+    namespace.pods(&["web@n1"])[0].answer().unwrap();
+    add_service(&cluster, "foreign", &json!({}), &[("loadBalancerClass", "example.com/other")]);
+    add_service(&cluster, "first", &json!({}), &[]);
+    add_service(
+        &cluster,
+        "local",
+        &json!({}),
+        &[("externalTrafficPolicy", "Local"), ("loadBalancerClass", "calico")],
+    );
+    let (first, local) = (reached(&cluster, "first"), reached(&cluster, "local"));
+    for (everywhere, only_at_pod) in first.iter().zip(&local) {
+        wait_until("several nodes announce the address", PATIENCE, || next_hops(&cluster, *everywhere) > 1);
+        assert_eq!(next_hops(&cluster, *only_at_pod), 1);
+    }
+
+    // The label keeps the killed agent from coming back.
+    let dead = holder(&cluster);
+    let node = cluster.all_nodes().into_iter().find(|node| node.name() == dead).unwrap();
+    node.signal("tartand", Signal::SIGKILL).unwrap();
+    cluster.ok(&["label", "node", &dead, "tartan.dev/agent=disabled"]);
+    wait_until("another agent holds the Lease", PATIENCE, || holder(&cluster) != dead);
+    add_service(&cluster, "second", &json!({}), &[]);
+    let second = reached(&cluster, "second");
+    assert!(second.iter().all(|address| !first.contains(address) && !local.contains(address)), "{second:?}");
+    assert_eq!(reached(&cluster, "first"), first);
+    cluster.ok(&["label", "node", &dead, "tartan.dev/agent-"]);
+
+    namespace.ok(&["delete", "service", "first"]);
+    wait_until("the routes are withdrawn", PATIENCE, || {
+        first.iter().all(|address| next_hops(&cluster, *address) == 0)
+    });
+    add_service(
+        &cluster,
+        "heir",
+        &json!({"projectcalico.org/loadBalancerIPs": json!(first).to_string()}),
+        &[],
+    );
+    assert_eq!(reached(&cluster, "heir"), first);
+    assert_eq!(addresses(&cluster, "foreign"), [] as [IpAddr; 0]);
+}

@@ -1,0 +1,129 @@
+//! Pods with addresses from the blocks of other nodes, and blocks of a single address.
+
+use std::path::Path;
+
+use tartan_scenarios::fill::{Fill, ONE_BLOCK};
+use tartan_scenarios::{Lab, policies, programs, programs_of_54023dff, wait_until};
+
+use crate::{SOON, caller, put, up};
+
+fn one_block(nodes: &str) -> Lab {
+    Lab::up(
+        "t-fill",
+        &["--preset", "calico", "--store", "etcd", "--nodes", nodes, "--pods", "0", "--set", ONE_BLOCK],
+    )
+}
+
+fn fill(lab: &Lab, nodes: &[(&str, &Path)], seed: u64) {
+    let add = |node: &str, pod: &str| lab.lab(&["pod", "add", pod, "--node", node]).code == 0;
+    let kills = Fill { lab, nodes, add: &add }.check(seed);
+    println!("seed {seed}: {kills} agents were killed");
+}
+
+fn fill_on_etcd(seed: u64) {
+    let (lab, programs) = (one_block("3"), programs());
+    fill(&lab, &["n1", "n2", "n3"].map(|node| (node, programs.as_path())), seed);
+}
+
+#[test]
+fn three_nodes_fill_one_block() {
+    fill_on_etcd(0);
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn three_nodes_fill_one_block_with_many_seeds() {
+    (1..=10).for_each(fill_on_etcd);
+}
+
+/// An older agent does not lend its addresses, and routes those that others have borrowed.
+#[test]
+fn older_agents_do_not_lend() {
+    let Some(old) = programs_of_54023dff() else { return };
+    let lab = up("--store etcd --nodes 3 --pods 1 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
+    lab.restart_agent_of(old.path(), "n3");
+    let tenth = |node: &str| {
+        let block: tartan_model::Cidr = lab.blocks("n1", node)[0].parse().unwrap();
+        block.nth(10).unwrap().to_string()
+    };
+    let (of_new, of_old) = (tenth("n1"), tenth("n3"));
+    fix_address(&lab, "lent", &of_new);
+    fix_address(&lab, "withheld", &of_old);
+    lab.lab(&["pod", "add", "lent", "--node", "n2"]).ok();
+    let refused = lab.lab(&["pod", "add", "withheld", "--node", "n2"]);
+    assert!(refused.code != 0 && refused.stderr.contains("n3"), "{refused:?}");
+    lab.full_within(SOON);
+    lab.assert_full(4, &[]);
+}
+
+/// The older agent cannot borrow, and must not take an address that is in use.
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn three_nodes_fill_one_block_beside_an_older_agent() {
+    let Some(old) = programs_of_54023dff() else { return };
+    let (lab, new) = (one_block("4"), programs());
+    // It must not be the owner of the block.
+    let owns = |node: &&str| lab.blocks("n1", node).iter().any(|block| block.ends_with("/27"));
+    let older = ["n4", "n3"].into_iter().find(|node| !owns(node)).unwrap();
+    lab.end_agent(older, nix::sys::signal::Signal::SIGTERM);
+    lab.start_agent_of(old.path(), older);
+    let nodes = ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != older);
+    fill(&lab, &nodes.map(|node| (node, new.as_path())).collect::<Vec<_>>(), 0);
+    assert_ne!(lab.lab(&["pod", "add", "late", "--node", older]).code, 0);
+}
+
+fn fix_address(lab: &Lab, pod: &str, addresses: &str) {
+    let list: Vec<&str> = addresses.split(' ').collect();
+    let annotations = format!("{{cni.projectcalico.org/ipAddrs: '{list:?}'}}");
+    policies::apply(
+        lab,
+        &format!("{{apiVersion: v1, kind: Pod, metadata: {{name: {pod}, annotations: {annotations}}}}}"),
+    );
+}
+
+#[test]
+fn fixed_addresses_work_on_any_node() {
+    let lab = up("--nodes 2 --pods 1 --family dual");
+    for (pod, node, addresses) in
+        [("db1", "n1", "10.244.8.11 fd00:10:244:8::11"), ("db2", "n2", "10.244.8.12 fd00:10:244:8::12")]
+    {
+        fix_address(&lab, pod, addresses);
+        lab.lab(&["pod", "add", pod, "--node", node]).ok();
+        let assigned: Vec<String> =
+            lab.addresses(&format!("default/{pod}")).iter().map(ToString::to_string).collect();
+        assert_eq!(assigned.join(" "), addresses);
+    }
+    wait_until("n2 announces host routes", SOON, || {
+        let routes = lab.verb("n1", &["bgp", "routes"]).stdout;
+        routes.contains("10.244.8.12/32") && routes.contains("fd00:10:244:8::12/128")
+    });
+    lab.assert_full(4, &[]);
+    // The owner of the block does not assign a borrowed address.
+    fix_address(&lab, "twin", "10.244.8.12");
+    assert_ne!(lab.lab(&["pod", "add", "twin", "--node", "n1"]).code, 0);
+    // The address moves with its pod.
+    lab.lab(&["pod", "rm", "db2"]).ok();
+    wait_until("the address is free again", SOON, || {
+        lab.lab(&["pod", "add", "db2", "--node", "n1"]).code == 0
+    });
+    lab.full_within(SOON);
+    lab.assert_full(4, &[]);
+}
+
+#[test]
+fn blocks_can_be_single_addresses() {
+    let lab = up("--nodes 2 --pods 0 --family dual");
+    put(&lab, "IPPool", "ipv4", "{cidr: 10.9.0.0/24, blockSize: 32}");
+    put(&lab, "IPPool", "ipv6", "{cidr: 'fd00:9::/120', blockSize: 128}");
+    policies::add_pods(&lab, &["a@n1", "b@n2", "c@n2"]);
+    lab.full_within(SOON);
+    lab.assert_full(3, &[]);
+    for address in lab.addresses("default/b") {
+        assert!(
+            ["10.9.0.", "fd00:9::"].iter().any(|pool| address.to_string().starts_with(pool)),
+            "{address}"
+        );
+        assert!(caller(&lab, "n1", address).is_some());
+    }
+    lab.wait_until_healthy(&["n1", "n2"]);
+}

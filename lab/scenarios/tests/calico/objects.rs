@@ -1,0 +1,138 @@
+//! Objects that mean in Tartan what they mean in Calico and Kubernetes.
+
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use tartan_scenarios::{Capture, Lab, inside, policies, wait_until};
+
+use crate::{SOON, caller, put, shell, up};
+
+#[test]
+fn nodes_call_pods_from_their_own_address() {
+    let lab = up("--nodes 2 --pods 1 --family dual");
+    let callers =
+        |pod: &str| lab.addresses(pod).into_iter().map(|to| caller(&lab, "n1", to)).collect::<Vec<_>>();
+    let own = [Some("172.30.0.1".to_owned()), Some("fd00:30::1".to_owned())];
+    assert_eq!(callers("default/p2"), own);
+    let rules = "[{action: Allow, source: {nets: [172.30.0.0/16]}}, {action: Allow, source: {nets: ['fd00:30::/64']}}]";
+    put(
+        &lab,
+        "GlobalNetworkPolicy",
+        "from-nodes",
+        &format!("{{namespaceSelector: all(), ingress: {rules}}}"),
+    );
+    assert_eq!(callers("default/p2"), own);
+    // This is how networks behave that were stored without the key.
+    let mut network = lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
+    assert_eq!(network["spec"]["nodeSourceAddress"], "uplink");
+    network["spec"]["nodeSourceAddress"] = "block".into();
+    policies::apply(&lab, &network.to_string());
+    assert_eq!(callers("default/p2"), [None, None]);
+}
+
+fn admin(lab: &Lab, kind: &str, version: &str, spec: &str) {
+    let head =
+        format!("apiVersion: policy.networking.k8s.io/{version}, kind: {kind}, metadata: {{name: default}}");
+    policies::apply(lab, &format!("{{{head}, spec: {{subject: {{namespaces: {{}}}}, {spec}}}}}"));
+}
+
+#[test]
+fn policies_of_administrators_are_enforced() {
+    let lab = up("--nodes 2 --pods 0");
+    policies::add_pods(&lab, &["web@n1", "db@n2"]);
+    let passes = || caller(&lab, "default_web", lab.addresses("default/db")[0]).is_some();
+    let rule = |action: &str| format!("ingress: [{{action: {action}, from: [{{namespaces: {{}}}}]}}]");
+    assert!(passes());
+    admin(&lab, "BaselineAdminNetworkPolicy", "v1alpha1", &rule("Deny"));
+    assert!(!passes());
+    policies::apply(&lab, &policies::only_from("db", &["web"]));
+    assert!(passes(), "a NetworkPolicy overrides the baseline");
+    for (action, expected) in [("Deny", false), ("Pass", true)] {
+        admin(&lab, "AdminNetworkPolicy", "v1alpha1", &format!("priority: 1, {}", rule(action)));
+        assert_eq!(passes(), expected, "{action}");
+    }
+
+    let _listener = inside(&lab.netns("n2"), || TcpListener::bind("0.0.0.0:9000")).unwrap();
+    let reaches_n2 = |from: &str| {
+        let to = "172.30.0.2:9000".parse().unwrap();
+        inside(&lab.netns(from), || TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_ok())
+    };
+    let egress =
+        "tier: Admin, priority: 0, egress: [{action: Deny, to: [{nodes: {matchLabels: {role: vault}}}]}]";
+    admin(&lab, "ClusterNetworkPolicy", "v1alpha2", egress);
+    assert!(reaches_n2("default_web"));
+    lab.verb("n1", &["node", "label", "n2", "role=vault"]).ok();
+    wait_until("the node is selected", SOON, || !reaches_n2("default_web"));
+
+    // Automatic host endpoints have the labels that Kubernetes and Calico give them.
+    put(
+        &lab,
+        "KubeControllersConfiguration",
+        "default",
+        "{controllers: {node: {hostEndpoint: {autoCreate: Enabled}}}}",
+    );
+    assert!(reaches_n2("outside"));
+    let selector = "kubernetes.io/os == 'linux' && projectcalico.org/created-by == 'calico-kube-controllers'";
+    put(
+        &lab,
+        "GlobalNetworkPolicy",
+        "hosts",
+        &format!("{{selector: \"{selector}\", ingress: [{{action: Deny}}]}}"),
+    );
+    assert!(!reaches_n2("outside"));
+}
+
+#[test]
+fn disabled_pools_only_end_masquerading() {
+    let lab = up("--nodes 1 --pods 1");
+    put(&lab, "IPPool", "pods", "{cidr: 10.244.0.0/16, natOutgoing: true}");
+    put(&lab, "IPPool", "nodes", "{cidr: 172.30.0.0/16, disabled: true}");
+    put(&lab, "IPPool", "printer", "{cidr: 198.51.100.0/28, disabled: true}");
+    put(&lab, "IPPool", "lb", "{cidr: 198.51.100.32/29, blockSize: 29, allowedUses: [LoadBalancer]}");
+    shell(&lab, "wire", "ip route add 10.244.0.0/16 via 172.30.0.1");
+    let listener = inside(&lab.netns("outside"), || TcpListener::bind("192.0.2.2:80")).unwrap();
+    let source = || -> IpAddr {
+        let to = listener.local_addr().unwrap();
+        inside(&lab.netns("default_p1"), || TcpStream::connect_timeout(&to, SOON)).unwrap();
+        listener.accept().unwrap().1.ip()
+    };
+    assert_eq!(source().to_string(), "172.30.0.1");
+    put(&lab, "IPPool", "office", "{cidr: 192.0.2.0/24, disabled: true}");
+    assert_eq!(source(), lab.addresses("default/p1")[0]);
+    let explained = lab.verb("n1", &["explain", "p1", "192.0.2.2:80"]).ok().stdout;
+    assert!(explained.starts_with("allowed: "), "{explained}");
+    lab.wait_until_healthy(&["n1"]);
+}
+
+#[test]
+fn packets_to_unused_service_addresses_do_not_loop() {
+    let lab = up("--nodes 1 --pods 0 --family dual");
+    put(
+        &lab,
+        "BGPConfiguration",
+        "default",
+        "{serviceLoadBalancerIPs: [{cidr: 198.51.100.0/24}, {cidr: '2001:db8:1::/64'}]}",
+    );
+    shell(
+        &lab,
+        "wire",
+        "ip route add 198.51.100.0/24 via 172.30.0.1; ip route add 2001:db8:1::/64 via fd00:30::1",
+    );
+    let arrivals = |unused: &str, node: &str| {
+        let capture = Capture::start(&lab.netns_name("n1"), &["-Q", "in", "udp port 9999 or udp port 9998"]);
+        // Once the node has answered, all neighbors are known and the loop would take no time.
+        shell(
+            &lab,
+            "outside",
+            &format!(
+                "ping -c1 -W5 {node}; bash -c 'echo >/dev/udp/{unused}/9999; sleep 0.2; echo >/dev/udp/{node}/9998'"
+            ),
+        );
+        wait_until("the last datagram arrives", SOON, || capture.text().contains(".9998:"));
+        capture.text().matches(".9999:").count()
+    };
+    let both = || [arrivals("198.51.100.9", "172.30.0.1"), arrivals("2001:db8:1::9", "fd00:30::1")];
+    assert_eq!(both(), [1, 1]);
+    put(&lab, "FelixConfiguration", "default", "{serviceLoopPrevention: Disabled}");
+    assert!(both().iter().all(|count| *count > 1));
+}

@@ -1,5 +1,7 @@
 //! `tartan apply`: writes objects, and shows what this node warns of since then.
 
+mod older_nodes;
+
 use std::collections::BTreeSet;
 
 use anyhow::Result;
@@ -57,6 +59,7 @@ pub(crate) fn apply(
     prompt: Prompt,
     show: impl FnOnce(&[Applied]) -> Result<()>,
 ) -> Result<()> {
+    older_nodes::check(agent, &objects)?;
     let kinds: Vec<ObjectKind> = objects.iter().map(Object::kind).collect();
     let has_policy = kinds.iter().any(|kind| POLICIES_OF_PODS.contains(kind));
     let before = if objects.iter().any(is_about_networks) { conditions(agent) } else { None };

@@ -333,10 +333,13 @@ fn taken_over(world: &World, endpoint: &Endpoint) -> Option<Condition> {
     if world.networks.get(&endpoint.network).is_some_and(Network::is_segment) {
         return None;
     }
-    let mut owners = endpoint
-        .blocks
-        .iter()
-        .filter_map(|block| Some((*block, world.ipam.owner(&endpoint.network, block)?)));
+    let owner_of = |block: &Cidr| {
+        world
+            .ipam
+            .owner(&endpoint.network, block)
+            .or_else(|| world.ipam.lapsed_loan(&endpoint.network, block))
+    };
+    let mut owners = endpoint.blocks.iter().filter_map(|block| Some((*block, owner_of(block)?)));
     let (block, owner) = owners.find(|(_, owner)| *owner != world.local.id())?;
     Some(Condition::BlockTakenOver { pod: endpoint.pod.clone(), block, owner })
 }

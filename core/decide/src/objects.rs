@@ -5,14 +5,10 @@ use std::sync::Arc;
 
 use tartan_model::{Node, NodeName, ObjectName};
 use tartan_objects::calico::{BgpConfiguration, BgpConfigurationSpec, CalicoNode};
+use tartan_objects::endpoint::built_in_node_labels;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, ObjectType};
 
 use crate::maps::put;
-
-/// The label that holds a node's name (Kubernetes, "Well-Known Labels, Annotations and Taints").
-const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The label with the operating system, which Kubernetes gives every node.
-const OS: &str = "kubernetes.io/os";
 
 /// The objects from [`crate::Update::Object`], which are read by their Rust type.
 #[derive(Debug, Clone, Default)]
@@ -60,14 +56,13 @@ impl Objects {
         self.merge_node_labels(&node.name, &node.labels)
     }
 
-    /// Merges the hostname label, the labels from the agent's configuration and the labels of the Node object. Later ones win.
+    /// Merges the built-in labels, the labels from the agent's configuration and the labels of the Node object. Later ones win.
     pub(crate) fn merge_node_labels(
         &self,
         name: &NodeName,
         configured: &BTreeMap<String, String>,
     ) -> BTreeMap<String, String> {
-        let mut labels =
-            BTreeMap::from([(HOSTNAME.to_owned(), name.to_string()), (OS.to_owned(), "linux".to_owned())]);
+        let mut labels = built_in_node_labels(name.as_str());
         labels.extend(configured.clone());
         let written = self.node(name).into_iter().flat_map(|node| &node.metadata.labels);
         labels.extend(written.map(|(key, value)| (key.as_str().to_owned(), value.as_str().to_owned())));
@@ -106,6 +101,6 @@ mod tests {
         let labels = objects.node_labels(&node);
         let labels: Vec<(&str, &str)> =
             labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        assert_eq!(labels, [(HOSTNAME, "n1"), ("rack", "r1"), ("zone", "own")]);
+        assert_eq!(labels, [("kubernetes.io/hostname", "n1"), ("rack", "r1"), ("zone", "own")]);
     }
 }

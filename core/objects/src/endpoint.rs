@@ -116,6 +116,13 @@ impl TryFrom<Written> for PublishedEndpoint {
     }
 }
 
+/// Returns the labels that every node has (Kubernetes, "Well-Known Labels, Annotations and Taints").
+pub fn built_in_node_labels(name: &str) -> BTreeMap<String, String> {
+    [("kubernetes.io/hostname", name), ("kubernetes.io/os", "linux")]
+        .map(|(key, value)| (key.into(), value.into()))
+        .into()
+}
+
 /// Returns the labels of a node's automatic host endpoint: those of the node, and the one that Calico's controllers add.
 pub fn automatic_host_labels(mut of_node: Labels) -> Labels {
     let creator = ("projectcalico.org/created-by".to_owned(), "calico-kube-controllers".to_owned());

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use tartan_model::{Name, ObjectName, PolicyName};
+use tartan_model::{Name, ObjectName, Order, PolicyName};
 use tartan_objects::calico::{RuleAction, StagedAction, TierSpec};
 use tartan_objects::label::Labels;
 use tartan_objects::object::{PolicyObject, PolicyObjectKind};
@@ -477,7 +477,14 @@ impl<K: Key> Rulebook<K> {
                 let TierSpec { order, default_action } = &tier.spec;
                 let end =
                     if *default_action == RuleAction::Pass { TierDefault::Pass } else { TierDefault::Deny };
-                Some(Tier { order: *order, name: name.into(), default_action: end })
+                // Calico before 3.29 exports the tier `default` without an order, which must not put it after the baseline.
+                let built_in =
+                    Tier::built_in(name).filter(|_| name == Tier::DEFAULT && *order == Order::LAST);
+                Some(Tier {
+                    order: built_in.map_or(*order, |tier| tier.order),
+                    name: name.into(),
+                    default_action: end,
+                })
             }
             _ => Tier::built_in(name),
         }

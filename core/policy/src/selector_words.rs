@@ -47,6 +47,7 @@ pub(crate) fn with_value(label: &str, value: &str) -> String {
     match indexed_name(label) {
         Some(NAMESPACE) => format!("namespace {value}"),
         Some(crate::labels::ACCOUNT) => format!("service account {value}"),
+        Some(BACKENDS) if value == crate::labels::NODES => "nodes".into(),
         Some(BACKENDS) => format!("the backends of Service {value}"),
         _ => format!("{}={value}", label_name(label)),
     }

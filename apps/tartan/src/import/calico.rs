@@ -17,6 +17,16 @@ use crate::setup::firewall::Ports;
 
 /// Calico's VXLAN port, which the cluster's firewalls are most likely to allow.
 const VXLAN_PORT: u32 = 4789;
+/// Keys of Calico's objects that Tartan accepts without a warning, and does not use.
+const UNUSED: [&str; 7] = [
+    "bindMode",
+    "ignoredInterfaces",
+    "programClusterRoutes",
+    "ipv4NormalRoutePriority",
+    "ipv6NormalRoutePriority",
+    "sourceAddress",
+    "kubeVirtVMAddressPersistence",
+];
 const IPIP: &str = "VXLAN replaces IP-in-IP, and needs 30 more bytes per packet";
 
 /// Returns the network and the report.
@@ -36,7 +46,9 @@ pub(super) fn convert(export: &[Surveyed]) -> Result<(ClusterNetwork, Report), S
         );
     }
     let mut import = Import::default();
-    import.spec.insert("preset".into(), "calico".into());
+    // The last two are defaults only where `tartan apply` creates the network.
+    let keys = [("preset", "calico"), ("egressToNode", "policy"), ("nodeSourceAddress", "uplink")];
+    import.spec.extend(keys.map(|(key, value)| (key.into(), value.into())));
     // Later objects take precedence, as they do in Calico.
     let mut ordered: Vec<&Surveyed> = export.iter().collect();
     ordered.sort_by_key(|object| match (kind(&object.written), name(&object.written)) {
@@ -136,6 +148,7 @@ impl Import {
                         Some(_) if key == "ipipMode" => changed(IPIP),
                         Some((Treatment::Replaced, advice)) => changed(advice),
                         Some((_, advice)) => without_effect(advice),
+                        None if UNUSED.contains(&key) => without_effect("Tartan has no such setting"),
                         None => kept(""),
                     };
                     self.report.setting(label, key, value, verdict);
@@ -223,7 +236,8 @@ impl Import {
                     }
                     "name" => without_effect("pods can request a pool by name only if it is an IPPool"),
                     "encapsulation" if pool.ipip_mode.is_some() => changed(IPIP),
-                    "cidr" | "encapsulation" | "natOutgoing" | "disableNewAllocations" => kept(""),
+                    "cidr" if pools::is_listed(&pool) => kept(""),
+                    "encapsulation" | "natOutgoing" | "disableNewAllocations" => kept(""),
                     _ if pools::is_special(&pool) => {
                         without_effect("this pool needs an IPPool; export the cluster's IPPools too")
                     }

@@ -71,6 +71,11 @@ pub(super) fn is_special(pool: &IpPoolSpec) -> bool {
         && (is_restricted || pool.disable_bgp_export || !pool.is_for_pods() || network_pool(pool).is_none())
 }
 
+/// Returns true if a pool appears in `spec.pools`.
+pub(super) fn is_listed(pool: &IpPoolSpec) -> bool {
+    pool.is_for_pods() && network_pool(pool).is_some()
+}
+
 /// Returns a pool as an entry of `spec.pools`, unless its range or its blocks are too small for that.
 fn network_pool(pool: &IpPoolSpec) -> Option<Value> {
     let cidr = pool.cidr?;

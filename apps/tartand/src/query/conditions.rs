@@ -301,14 +301,16 @@ impl View<'_> {
         Some(Report::new("BgpSessionDown", message).counting(missing.len()))
     }
 
-    /// Returns true if a peer answers probes at its address in every network and family.
-    pub(super) fn answers(&self, node: &NodeId) -> bool {
-        matches!(self.prober.engine().health(node), Health::Works | Health::LargeLost)
+    /// Returns true if a peer answers probes although no route to it was learned. Probes go to only one block per family, so they
+    /// say nothing about a block whose route is missing while others have one.
+    pub(super) fn is_reached_by_default_route(&self, node: &NodeId) -> bool {
+        !self.routing.reaches_partly(self.state.world(), node)
+            && matches!(self.prober.engine().health(node), Health::Works | Health::LargeLost)
     }
 
     /// Returns true if packets reach a peer's pods: by learned routes, or by the default route through routers that know them.
     pub(super) fn has_route_to(&self, node: &NodeId) -> bool {
-        self.answers(node) || self.routing.reaches(self.state.world(), node)
+        self.is_reached_by_default_route(node) || self.routing.reaches(self.state.world(), node)
     }
 
     /// Why a node does not answer, if BGP has not brought the routes to its pods.
@@ -663,6 +665,7 @@ fn is_about_objects(condition: &Condition) -> bool {
             | "PolicyRuleNotUnderstood"
             | "BgpGatewayOffLink"
             | "ObjectInvalid"
+            | "IpPoolWithoutEffect"
             | "NodesLackKinds"
             | "NodesLackProtections"
     )

@@ -171,7 +171,7 @@ impl RoutingState for View<'_> {
     }
 
     fn is_routed(&self, node: &NodeId) -> bool {
-        self.answers(node)
+        self.is_reached_by_default_route(node)
     }
 
     fn missing_router(&self) -> Option<IpAddr> {

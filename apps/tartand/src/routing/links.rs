@@ -152,7 +152,10 @@ impl Table {
         for (peer, router) in &route.next_hops {
             // The network that the router itself is in is reached without it.
             let is_multi_hop = !is_on_link(*peer, &self.networks);
-            if (is_multi_hop || is_on_link(*router, &self.networks)) && !prefix.contains(*router) {
+            // A distant peer's link-local address means nothing on this link.
+            let is_usable =
+                if is_multi_hop { !is_on_link(*router, &[]) } else { is_on_link(*router, &self.networks) };
+            if is_usable && !prefix.contains(*router) {
                 used.entry(*peer).or_default().push(NextHop::new(*router, self.link.clone()));
             }
         }
@@ -230,7 +233,7 @@ mod tests {
 
     /// A route by these peers and routers.
     fn by(next_hops: &[(IpAddr, IpAddr)]) -> LearnedRoute {
-        LearnedRoute { preference: 100, next_hops: next_hops.iter().copied().collect() }
+        LearnedRoute { preference: 100, next_hops: next_hops.to_vec() }
     }
 
     #[test]

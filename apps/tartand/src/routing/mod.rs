@@ -337,11 +337,24 @@ impl Routing {
 
     /// Whether routes lead to all blocks of a node that are told by BGP.
     pub(crate) fn reaches(&self, world: &World, node: &NodeId) -> bool {
-        let has_route = |block: &Cidr| {
-            self.rib.route(block).is_some_and(|best| self.next_hops(block, best).is_some())
-                || self.kept.contains_key(block)
+        query::bgp_blocks_of(world, node).iter().all(|(block, _)| self.has_route(block))
+    }
+
+    /// Returns true if routes lead to some of a node's blocks in an address family, but not to all of them.
+    pub(crate) fn reaches_partly(&self, world: &World, node: &NodeId) -> bool {
+        let blocks = query::bgp_blocks_of(world, node);
+        let families = |is_routed: bool| {
+            blocks
+                .iter()
+                .filter(move |(block, _)| self.has_route(block) == is_routed)
+                .map(|(block, _)| block.family())
         };
-        query::bgp_blocks_of(world, node).iter().all(|(block, _)| has_route(block))
+        families(false).any(|family| families(true).any(|other| other == family))
+    }
+
+    fn has_route(&self, block: &Cidr) -> bool {
+        self.rib.route(block).is_some_and(|best| self.next_hops(block, best).is_some())
+            || self.kept.contains_key(block)
     }
 
     fn next_hops(&self, prefix: &Cidr, best: &BestRoute) -> Option<NextHops> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tartan_dataplane::{NextHop, NextHops};
 use tartan_decide::World;
 use tartan_kernel::RouteMatch;
-use tartan_model::{Cidr, InterfaceAddress};
+use tartan_model::{Cidr, IfName};
 
 use crate::routing::links::is_on_link;
 
@@ -19,6 +19,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct Resolver {
     /// The subnets of the links on which this node speaks BGP.
     subnets: Vec<Cidr>,
+    /// The link of each subnet.
+    links: Vec<IfName>,
     /// `None` for a next hop to which the kernel has no route.
     gateways: BTreeMap<IpAddr, Option<NextHop>>,
     lookup_at: Option<Instant>,
@@ -26,9 +28,12 @@ pub(super) struct Resolver {
 
 impl Resolver {
     pub(super) fn set_links(&mut self, world: &World) {
-        let uplink = world.local.uplink().into_iter().flat_map(|uplink| &uplink.addresses);
-        let others = world.local.router_links().iter().flat_map(|link| &link.addresses);
-        self.subnets = uplink.chain(others).map(InterfaceAddress::network).collect();
+        let uplink = world.local.uplink().map(|uplink| (&uplink.name, &uplink.addresses));
+        let others = world.local.router_links().iter().map(|link| (&link.name, &link.addresses));
+        let all = uplink.into_iter().chain(others);
+        (self.subnets, self.links) = all
+            .flat_map(|(link, addresses)| addresses.iter().map(move |own| (own.network(), link.clone())))
+            .unzip();
     }
 
     /// Returns the next hops that need a gateway.
@@ -74,10 +79,18 @@ impl Resolver {
         is_on_link(address, &self.subnets) || matches!(self.gateways.get(&address), Some(Some(_)))
     }
 
+    /// A multi-hop peer may name a next hop on another link than that of its session.
+    fn on_its_link(&self, hop: &NextHop) -> NextHop {
+        let links = self.subnets.iter().zip(&self.links).filter(|(subnet, _)| subnet.contains(hop.gateway));
+        let link = links.map(|(_, link)| link).min_by_key(|link| **link != hop.link);
+        link.filter(|link| **link != hop.link)
+            .map_or_else(|| hop.clone(), |link| NextHop::new(hop.gateway, link.clone()))
+    }
+
     /// Replaces remote next hops with their gateways, or leaves them out unless `uses_remote`. Returns `None` if none is left.
     pub(super) fn resolve(&self, next_hops: &NextHops, uses_remote: bool) -> Option<NextHops> {
         let resolve = |hop: &NextHop| match is_on_link(hop.gateway, &self.subnets) {
-            true => Some(hop.clone()),
+            true => Some(self.on_its_link(hop)),
             false => self.gateways.get(&hop.gateway).filter(|_| uses_remote)?.clone(),
         };
         NextHops::new(next_hops.iter().filter_map(resolve))

@@ -107,6 +107,16 @@ impl PathsQuery {
                 ));
             }
         }
+        if !is_on_link(*peer, &on.networks) {
+            if is_on_link(*next_hop, &[]) {
+                return Some(format!("next hop {next_hop} is link-local, but the peer is on another link"));
+            }
+            if prefix.length() > 0 && prefix.contains(*next_hop) && !is_on_link(*next_hop, &on.networks) {
+                return Some(format!(
+                    "the prefix contains its next hop {next_hop}, so the route would be recursive"
+                ));
+            }
+        }
         if self.facts.bypasses_encryption(prefix) {
             return Some("the route would let traffic between pods bypass encryption".into());
         }

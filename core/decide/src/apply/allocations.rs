@@ -41,7 +41,9 @@ pub(super) fn set_owner(
         world.policy.invalidate_all_hosts();
         scopes.extend(world.update_policy(PolicyState::update_all));
     } else {
-        for id in owners().filter(|id| *id != local) {
+        // The lender's pods cannot have a borrowed address.
+        let lender = world.ipam.enclosing(&network, &block).map(|(_, lender)| lender);
+        for id in owners().chain(lender).filter(|id| *id != local) {
             scopes.extend(world.update_policy(|policy, inputs| policy.update_node(id, inputs)));
         }
     }
@@ -50,8 +52,11 @@ pub(super) fn set_owner(
     if !world.networks.get(&network).is_some_and(covers) {
         scopes.insert(Scope::Node);
     }
-    if world.ipam.used(&network, &block).is_some_and(|used| used > 0) {
-        let in_block = world.workloads.interfaces().filter(|endpoint| endpoint.blocks.contains(&block));
+    if world.ipam.blocks_in_use(&network).any(|own| block.covers(own)) {
+        let in_block = world
+            .workloads
+            .interfaces()
+            .filter(|endpoint| endpoint.blocks.iter().any(|own| block.covers(own)));
         scopes.extend(in_block.map(|endpoint| Scope::Endpoint(endpoint.key.clone())));
     }
     // An own block can change the source address of every route, and a block of one network can overlap a block of another.

@@ -26,7 +26,11 @@ pub(super) fn set_uplink(world: &mut World, uplink: Result<Uplink, NoUplink>) ->
     if new.is_some() {
         invalidate_local_addresses(world);
     }
-    let effects = all_dirty_if(reason_changed || new.is_some(), world);
+    let mut effects = all_dirty_if(reason_changed || new.is_some(), world);
+    if new.is_some() {
+        // The node's subnets decide whether a disabled IPPool can be a pod range.
+        effects.dirty.extend(recompose_networks(world).dirty);
+    }
     Effects { records: new.map(Record::Uplink).into_iter().collect(), ..effects }
 }
 

@@ -215,6 +215,7 @@ fn lost_block(world: &World, network: &Network, family: Family) -> Option<Cidr> 
 
     let taken = |block: &Cidr| {
         world.ipam.owner(&network.name, block).is_some()
+            || world.ipam.lapsed_loan(&network.name, block).is_some()
             || block.size() > 1 && obstacles(world, network, false).any(|other| other.overlaps(block))
     };
     // A mesh gives out only blocks of its pools. A claim for another one would be repeated forever, in place of a usable one.

@@ -68,7 +68,10 @@ fn choose(world: &World, network: &Network, (purpose, candidates): &Want) -> Opt
             && world.ipam.owner(&network.name, &Cidr::host(*address)).is_none()
             && !reserved.iter().any(|range| range.contains(*address))
     };
-    let blocks = || lending_blocks(world, network).filter(|(block, _)| candidates.include(block));
+    let mut blocks: Vec<(Cidr, NodeId)> =
+        lending_blocks(world, network).filter(|(block, _)| candidates.include(block)).collect();
+    blocks.sort_by_key(|(_, lender)| loans.rank(lender));
+    let blocks = || blocks.iter().copied();
     // Routed pods need no gateway in their block, so a node can use this address and the last one, and cost the pods none.
     let spare = |(block, lender): (Cidr, NodeId)| {
         let spare = [gateway(&block), block.last()].into_iter().filter(|_| !is_small(&block));
@@ -78,7 +81,6 @@ fn choose(world: &World, network: &Network, (purpose, candidates): &Want) -> Opt
         let pods = world.workloads.published_by(&lender).flat_map(|(_, pod)| &pod.addresses);
         let of_node = loans.of_peer(&lender).into_iter().flat_map(|lender| &lender.node_addresses);
         let used: BTreeSet<&IpAddr> = pods.chain(of_node).collect();
-        // The owner assigns the lowest addresses first.
         let mut addresses = pod_addresses(block).take(MAX_SEARCH);
         addresses.find(|address| !used.contains(address) && is_free(address)).map(|address| (address, lender))
     };
@@ -182,6 +184,7 @@ fn settle_node_address(world: &mut World, network: &Network, family: Family) {
     if let Some((_, block)) = world.ipam.loans.node_addresses.get(&key) {
         // A block without an owner is claimed again.
         if candidates.include(block)
+            && world.ipam.lapsed_loan(&network.name, block).is_none()
             && world.ipam.owner(&network.name, block).is_none_or(|owner| owner == local)
         {
             return;
@@ -210,6 +213,10 @@ fn settle_requests(world: &mut World, network: &Network, family: Family) {
             (*purpose == LoanPurpose::Node || !request::has_own_room(world, network, family, from))
                 && has_no_free_block(world, network, family, from)
         });
+        let lapsed = world.ipam.blocks_in_use(&network.name).filter(|block| {
+            block.family() == family && world.ipam.lapsed_loan(&network.name, block).is_some()
+        });
+        wants.extend(lapsed.map(|block| (LoanPurpose::FixedAddress, Candidates::Address(block.first()))));
         wants.sort_by_key(|(purpose, _)| *purpose);
     }
     let is_here =
@@ -226,7 +233,7 @@ fn settle_requests(world: &mut World, network: &Network, family: Family) {
             !is_lost && lender_of(world, network, address).is_some_and(|(_, it)| it == loan.lender);
         match wants.iter().position(|want| is_valid && fits(want, address, loan.purpose)) {
             Some(position) => drop(wants.remove(position)),
-            None => drop(world.ipam.loans.pending.remove(&address)),
+            None => world.ipam.loans.withdraw(address),
         }
         world.ipam.loans.refused.extend(is_lost.then_some(address));
     }
@@ -257,7 +264,10 @@ fn to_publish(world: &World) -> AddressLoans {
     }
     let is_borrowed = |(name, block): &(&NetworkName, &Cidr)| {
         let mut pools = world.networks.get(name).into_iter().flat_map(|network| &network.pools);
-        block.size() == 1 && !pools.any(|pool| pool.has_block(block))
+        let is_kept = || {
+            world.ipam.owner(name, block) == Some(world.local.id()) || world.ipam.used(name, block) > Some(0)
+        };
+        block.size() == 1 && !pools.any(|pool| pool.has_block(block)) && is_kept()
     };
     let borrowed: BTreeSet<IpAddr> =
         world.ipam.own_blocks().filter(is_borrowed).map(|(_, it)| it.first()).collect();

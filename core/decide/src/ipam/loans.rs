@@ -44,6 +44,8 @@ pub(crate) struct Loans {
     pub(crate) pending: BTreeMap<IpAddr, PendingLoan>,
     /// Addresses that their owners have refused since this node last had no request.
     pub(crate) refused: BTreeSet<IpAddr>,
+    /// Lenders that left a request unanswered until its pod gave up. They are asked last, the most recent one at the very end.
+    silent: Vec<NodeId>,
     /// The node's own addresses in small blocks, each with its block.
     pub(crate) node_addresses: BTreeMap<NetworkFamily, (IpAddr, Cidr)>,
     /// The pools from which the node still needs an address of its own.
@@ -66,7 +68,25 @@ impl Loans {
         let lends_changed =
             if loans.is_some() { self.lenders.insert(peer) } else { self.lenders.remove(&peer) };
         let loans = loans.filter(|loans| **loans != AddressLoans::default()).cloned();
-        put(&mut self.of_peers, peer, loans) || lends_changed
+        let has_changed = put(&mut self.of_peers, peer, loans) || lends_changed;
+        self.silent.retain(|other| !has_changed || *other != peer);
+        has_changed
+    }
+
+    /// Withdraws a request. If it has no answer, its lender may be down, so the next request goes to another one.
+    pub(crate) fn withdraw(&mut self, address: IpAddr) {
+        let Some(loan) = self.pending.remove(&address) else { return };
+        let is_granted = self.of_peer(&loan.lender).is_some_and(|lender| lender.granted.contains(&loan.id));
+        if !is_granted && !self.is_refused(&loan) && loan.purpose == LoanPurpose::Pod {
+            self.silent.retain(|other| *other != loan.lender);
+            self.silent.push(loan.lender);
+            self.pending.retain(|_, other| other.lender != loan.lender || other.purpose != LoanPurpose::Node);
+        }
+    }
+
+    /// Returns a key that sorts the lenders to ask first before the others.
+    pub(crate) fn rank(&self, lender: &NodeId) -> Option<usize> {
+        self.silent.iter().position(|other| other == lender)
     }
 
     pub(crate) fn is_lender(&self, peer: &NodeId) -> bool {

@@ -143,6 +143,20 @@ impl Allocations {
         borrowed.or_else(|| self.blocks().find(|(_, block, _)| block.contains(address)))
     }
 
+    /// Returns the larger block around a block of one address, with its owner.
+    pub(crate) fn enclosing(&self, network: &NetworkName, single: &Cidr) -> Option<(Cidr, NodeId)> {
+        let lengths = (0..single.length()).rev().filter(|_| single.size() == 1);
+        let mut around = lengths.filter_map(|length| Cidr::containing(single.first(), length));
+        around.find_map(|block| Some((block, self.owner(network, &block)?)))
+    }
+
+    /// Returns the lender of a borrowed address whose entry in the store is gone, as after this node was removed. That node
+    /// may have assigned the address since, so it has to grant the loan again.
+    pub(crate) fn lapsed_loan(&self, network: &NetworkName, single: &Cidr) -> Option<NodeId> {
+        let lapsed = self.owner(network, single).is_none().then(|| self.enclosing(network, single)).flatten();
+        lapsed.map(|(_, lender)| lender).filter(|lender| *lender != self.local)
+    }
+
     /// Returns a node's blocks in all networks, sorted.
     pub(crate) fn owned_by(&self, owner: &NodeId) -> &[(NetworkName, Cidr)] {
         self.owned.get(owner).map(Vec::as_slice).unwrap_or_default()

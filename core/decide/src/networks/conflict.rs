@@ -96,7 +96,7 @@ pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Optio
     let mut concerned = after.values().filter(|network| is_applied(network) || has_pools(network));
     concerned.find_map(|network| {
         let others = after.values().filter(|other| other.name != network.name);
-        let ip_pool_overlap = || overlap(&objects, pools, &world.ipam).filter(|_| has_pools(network));
+        let ip_pool_overlap = || overlap(&objects, pools, world).filter(|_| has_pools(network));
         let conflict = proposed_conflict(world, network, others).or_else(ip_pool_overlap)?;
         Some((network.name.clone(), conflict))
     })

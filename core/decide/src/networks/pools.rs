@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tartan_model::{Attachment, Cidr, Name, NetworkName, Path, Pool, PoolAccess};
+use tartan_model::{Attachment, Cidr, InterfaceAddress, Name, NetworkName, Path, Pool, PoolAccess};
 use tartan_objects::calico::{IpPool, IpPoolSpec};
 use tartan_objects::network::{Network, PoolOptions};
 
-use crate::{Allocations, Condition, Conflict, Objects, World};
+use crate::{Allocations, Condition, Conflict, LocalNode, Objects, World};
 
 /// The network to which Kubernetes' `podCIDRs` apply.
 const POD_CIDR_NETWORK: &str = "default";
@@ -35,13 +35,42 @@ struct UsedPool<'a> {
 }
 
 impl<'a> UsedPools<'a> {
-    pub(super) fn of(objects: &IpPools<'a>, ipam: &Allocations) -> UsedPools<'a> {
+    /// Sorts the IPPools. `written` are the ClusterNetworks before they are merged with IPPools.
+    pub(super) fn of(
+        objects: &IpPools<'a>,
+        written: &BTreeMap<NetworkName, Network>,
+        local: &LocalNode,
+        ipam: &Allocations,
+    ) -> UsedPools<'a> {
         let mut pools = UsedPools::default();
-        let enabled = objects.values().filter(|pool| !pool.spec.disabled && pool.spec.is_for_pods());
-        let enabled: Vec<Cidr> = enabled.filter_map(|pool| pool.spec.cidr).collect();
+        let owner = first_with_bgp(written);
+        let for_pods = || objects.values().filter(|pool| pool.spec.is_for_pods());
+        let has_enabled = for_pods().any(|pool| !pool.spec.disabled);
+        // A disabled pool around the nodes' subnet or another pool only exempts a range from masquerading.
+        let is_wide = |range: Cidr| {
+            let others =
+                written.iter().filter(|(name, _)| Some(*name) != owner).flat_map(|(_, it)| it.ranges());
+            let mut foreign = others.chain(local.uplink_addresses().map(InterfaceAddress::network));
+            let shadows = |other: &&IpPool| {
+                other.spec.cidr.is_some_and(|it| it.overlaps(&range) && !other.spec.disabled)
+            };
+            foreign.any(|it| it.overlaps(&range)) || for_pods().any(shadows)
+        };
+        // A block counts for the narrowest pool that contains it.
+        let own = written
+            .iter()
+            .filter(|(name, _)| Some(*name) == owner && !has_enabled)
+            .flat_map(|(_, it)| it.ranges());
+        let ranges: Vec<Cidr> = for_pods().filter_map(|pool| pool.spec.cidr).chain(own).collect();
         let has_blocks = |pool: Pool| {
-            let mut blocks = ipam.taken().chain(ipam.own_blocks().map(|(_, block)| block));
-            blocks.any(|block| pool.cidr().covers(block) && !enabled.iter().any(|range| range.covers(block)))
+            let range = pool.cidr();
+            let is_inside = |block: &Cidr| {
+                range.covers(block)
+                    && !ranges.iter().any(|it| it.length() > range.length() && it.covers(block))
+            };
+            let held = ipam.own_blocks().filter(|(name, _)| Some(*name) == owner).map(|(_, block)| block);
+            !is_wide(range)
+                && owner.into_iter().flat_map(|name| ipam.taken_in(name)).chain(held).any(is_inside)
         };
         for (&name, &object) in objects {
             let spec = &object.spec;
@@ -131,12 +160,23 @@ pub fn pod_cidrs_without_pool(world: &World) -> Vec<Cidr> {
 
 /// Returns a condition for each IPPool that has no effect, or that `apply` would reject now.
 pub(crate) fn warnings(world: &World) -> Vec<Condition> {
-    let pairs = UsedPools::of(&ip_pools(&world.objects), &world.ipam).overlapping.into_iter();
+    let pairs = UsedPools::of(&ip_pools(&world.objects), world.networks.written(), &world.local, &world.ipam)
+        .overlapping
+        .into_iter();
     let pairs = pairs.map(|(pool, other)| (pool.clone(), other.clone()));
     let of_pool = |pool: &IpPool| {
         let name = &pool.metadata.name;
-        let invalid =
-            pool.hazard().map(|reason| Condition::Hazard { object: format!("IPPool {name}"), reason });
+        let is_used = |range: Cidr| {
+            let nodes = world.local.uplink_addresses().map(|own| Cidr::host(own.address()));
+            world.networks.iter().flat_map(Network::ranges).chain(nodes).any(|used| used.overlaps(&range))
+        };
+        let clash = pool.spec.load_balancer_range().filter(|range| !pool.spec.disabled && is_used(*range));
+        let clash =
+            clash.map(|_| "Services may get addresses of pods or of this node; choose another range".into());
+        let invalid = pool
+            .hazard()
+            .or(clash)
+            .map(|reason| Condition::Hazard { object: format!("IPPool {name}"), reason });
         let is_idle = pool.spec.load_balancer_range().is_some() && !world.workloads.reports_own_pods();
         invalid.or_else(|| is_idle.then(|| Condition::IdleLoadBalancerPool { pool: name.clone() }))
     };
@@ -169,9 +209,10 @@ pub(crate) fn first_with_bgp(networks: &BTreeMap<NetworkName, Network>) -> Optio
 }
 
 /// Returns a conflict if two IPPools overlap and at least one of them is among the `applied` pools.
-pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool], ipam: &Allocations) -> Option<Conflict> {
+pub(crate) fn overlap(pools: &IpPools<'_>, applied: &[IpPool], world: &World) -> Option<Conflict> {
     let is_applied = |name: &Name| applied.iter().any(|pool| pool.metadata.name == *name);
-    let mut overlapping = UsedPools::of(pools, ipam).overlapping.into_iter();
+    let mut overlapping =
+        UsedPools::of(pools, world.networks.written(), &world.local, &world.ipam).overlapping.into_iter();
     let (pool, before) = overlapping.find(|(pool, before)| is_applied(pool) || is_applied(before))?;
     let describe = |name: &Name| pools.get(name).map(|pool| describe(pool));
     Some(Conflict::IpPools { one: describe(before)?, other: describe(pool)? })

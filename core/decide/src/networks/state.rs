@@ -44,6 +44,11 @@ impl Networks {
         self.effective.get(name)
     }
 
+    /// Returns the ClusterNetworks before merging.
+    pub(crate) fn written(&self) -> &BTreeMap<NetworkName, Network> {
+        &self.written
+    }
+
     pub(crate) fn names(&self) -> impl Iterator<Item = &NetworkName> {
         self.effective.keys()
     }
@@ -167,7 +172,7 @@ impl Networks {
     ) -> BTreeMap<NetworkName, Network> {
         let mut written = self.written.clone();
         written.extend(proposed.iter().map(|network| (network.name.clone(), network.clone())));
-        let (pools, labels) = (UsedPools::of(pools, ipam), local.labels(objects));
+        let (pools, labels) = (UsedPools::of(pools, &written, local, ipam), local.labels(objects));
         let owner = first_with_bgp(&written).cloned();
         let compose = |(name, network): (NetworkName, Network)| {
             let egress_to_node = self.egress_to_node.get(&name).copied().or(network.egress_to_node);

@@ -453,15 +453,20 @@ impl PolicyState {
         if !std::mem::take(&mut self.are_nodes_stale) {
             return BTreeSet::new();
         }
-        let nodes = self
-            .rulebook
-            .selects_nodes()
-            .then(|| inputs.peers.with_local(inputs.local))
-            .into_iter()
-            .flatten();
+        let is_needed = self.rulebook.selects_nodes();
+        // A node also answers at its addresses in each of its blocks, and on its other links.
+        let in_blocks = is_needed.then(|| inputs.ipam.node_addresses()).into_iter().flatten();
+        let on_links = inputs.local.router_link_addresses().map(|address| (address, inputs.local.id()));
+        let mut more: BTreeMap<NodeId, BTreeSet<IpAddr>> = BTreeMap::new();
+        for (address, node) in in_blocks.chain(on_links) {
+            more.entry(node).or_default().insert(address);
+        }
+        let nodes = is_needed.then(|| inputs.peers.with_local(inputs.local)).into_iter().flatten();
         let nodes = nodes.map(|node| {
             let labels = tartan_objects::endpoint::selectable(&inputs.objects.node_labels(&node));
-            (node.name.to_string(), labels, host_links::addresses_of_node(inputs, &node))
+            let mut addresses = more.remove(&node.id).unwrap_or_default();
+            addresses.extend(host_links::addresses_of_node(inputs, &node));
+            (node.name.to_string(), labels, addresses.into_iter().collect())
         });
         let changes = self.rulebook.set_nodes(nodes.collect());
         self.absorb(changes)

@@ -19,7 +19,7 @@ use tartan_policy::form::{Action, Endpoint, Kind, PolicyId};
 use tartan_policy::request::{Certificate, NormalizedRequest, ProxyRequest};
 use thiserror::Error;
 
-use crate::bgp::gaps;
+use crate::bgp::{gaps, services};
 use crate::policy::endpoints::EndpointId;
 use crate::query::topology::Topology;
 use crate::query::{forwarding, proxy, resolve};
@@ -418,6 +418,12 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
                 "no BGP route to {to}, and the BGP session with {router} is down; for details, run: tartan bgp peers"
             )
         });
+        let is_of_services =
+            is_unknown && services::unforwarded(world).iter().any(|range| range.contains(to));
+        let unused = is_of_services.then(|| {
+            format!("{to} is in an announced Service range, so nodes drop these packets unless a Service has the address (serviceLoopPrevention)")
+        });
+        let hint = unused.or(hint);
         return PathReport { mtu, route, hint, ..PathReport::default() };
     };
     let Decision { choice, conditions, .. } = world.decide(&Scope::Peer(peer));

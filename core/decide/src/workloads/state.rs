@@ -209,7 +209,7 @@ impl Workloads {
         let others = self.published.iter().filter(|(node, _)| **node != self.local);
         others.flat_map(move |(node, endpoints)| {
             let blocks = uncontested_blocks(ipam, node);
-            endpoints.iter().filter_map(move |entry| self.verify(*node, entry, &blocks, networks))
+            endpoints.iter().filter_map(move |entry| self.verify(*node, entry, &blocks, networks, ipam))
         })
     }
 
@@ -222,7 +222,7 @@ impl Workloads {
         ipam: &Allocations,
     ) -> Option<RemoteEndpoint<'_>> {
         let entry = self.published.get(&node)?.get_key_value(key)?;
-        self.verify(node, entry, &uncontested_blocks(ipam, &node), networks)
+        self.verify(node, entry, &uncontested_blocks(ipam, &node), networks, ipam)
     }
 
     fn verify<'a>(
@@ -231,6 +231,7 @@ impl Workloads {
         (key, published): (&'a AttachmentKey, &'a PublishedEndpoint),
         blocks: &[&(NetworkName, Cidr)],
         networks: &Networks,
+        ipam: &Allocations,
     ) -> Option<RemoteEndpoint<'a>> {
         let PublishedEndpoint { pod, network, addresses, labels, ports, service_account, mac, .. } =
             published;
@@ -238,7 +239,10 @@ impl Workloads {
         let segment = networks.get(network).filter(|network| network.is_segment());
         let is_entitled = |address: &&IpAddr| match segment {
             Some(segment) => mac.is_some_and(|mac| self.claims.has_address(segment, &node, **address, mac)),
-            None => blocks.clone().any(|block| block.contains(**address)),
+            None => {
+                blocks.clone().any(|block| block.contains(**address))
+                    && ipam.owner(network, &Cidr::host(**address)).is_none_or(|borrower| borrower == node)
+            }
         };
         let addresses: Vec<IpAddr> = addresses.iter().filter(is_entitled).copied().collect();
         if addresses.is_empty() {

@@ -179,6 +179,22 @@ impl CalicoRule {
         }
     }
 
+    /// Returns why Calico would reject a rule that can be evaluated.
+    pub fn hazard(&self) -> Option<&'static str> {
+        let mut nets = [&self.source, &self.destination]
+            .into_iter()
+            .flat_map(|end| end.nets.iter().chain(&end.not_nets));
+        if self.has_no_family() {
+            Some(
+                "the rule can match nothing, because its ipVersion, protocol, nets and notNets have no address family in common",
+            )
+        } else if self.ip_version.is_some_and(|version| nets.any(|net| net.family() != version)) {
+            Some("a range has no effect, because it is not of the rule's ipVersion")
+        } else {
+            None
+        }
+    }
+
     /// Returns true if the rule's conditions on the address family contradict each other, so that it matches nothing.
     fn has_no_family(&self) -> bool {
         let allows = |family: Family| {
@@ -247,8 +263,7 @@ pub(super) fn mistake_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) ->
 /// Returns the first of these rules that can match no packet. Calico rejects it, because it seems to protect something.
 pub(super) fn hazard_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
     [("ingress", ingress), ("egress", egress)].into_iter().find_map(|(key, rules)| {
-        let at = rules.iter().position(CalicoRule::has_no_family)?;
-        let reason = "the rule can match nothing, because its ipVersion, protocol, nets and notNets have no address family in common";
+        let (at, reason) = rules.iter().enumerate().find_map(|(at, rule)| Some((at, rule.hazard()?)))?;
         Some((key, format!("{key}[{at}]: {reason}")))
     })
 }

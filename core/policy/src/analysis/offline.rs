@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Party as PartyRef, Place, RuleName};
 use tartan_model::{Cidr, Family, Name, PolicyName};
 use tartan_objects::calico::{HostEndpointSpec, HostInterface};
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
-use tartan_objects::endpoint::automatic_host_labels;
+use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, selectable};
 use tartan_objects::istio::has_proxy;
 use tartan_objects::label::{Labels, texts};
 use tartan_objects::meta::{ObjectMeta, Source};
@@ -54,7 +54,7 @@ pub enum UnknownParty {
 /// Node information collected from the manifests.
 #[derive(Default)]
 struct Nodes<'a> {
-    labels: BTreeMap<&'a str, &'a Labels>,
+    labels: BTreeMap<&'a str, Labels>,
     addresses: BTreeMap<&'a str, Vec<IpAddr>>,
     /// True if every node gets an automatic host endpoint, without a HostEndpoint object.
     has_auto_host_endpoints: bool,
@@ -98,7 +98,8 @@ impl OfflineCluster {
         let pools: Vec<Cidr> = of_pods.copied().map(Cidr::host).chain(synthetic_pools()).collect();
         site.book.set_pools(&pools, &own);
         let with_labels = |(name, addresses): (&&str, &Vec<IpAddr>)| {
-            let labels = nodes.labels.get(name).copied().cloned().unwrap_or_default();
+            let labels =
+                nodes.labels.get(name).cloned().unwrap_or_else(|| selectable(&built_in_node_labels(name)));
             ((*name).to_owned(), labels, addresses.clone())
         };
         site.book.set_nodes(nodes.addresses.iter().map(with_labels).collect());
@@ -278,7 +279,7 @@ impl OfflineCluster {
                     profiles: vec![profile],
                     ports: Vec::new(),
                 };
-                self.add_host(&name, &spec, &automatic_host_labels((*labels).clone()), nodes);
+                self.add_host(&name, &spec, &automatic_host_labels(labels.clone()), nodes);
             }
         }
     }
@@ -325,7 +326,9 @@ impl OfflineCluster {
 
 impl<'a> Nodes<'a> {
     fn add_node(&mut self, node: &'a str, labels: &'a Labels) {
-        self.labels.insert(node, labels);
+        let mut all = selectable(&built_in_node_labels(node));
+        all.extend(labels.clone());
+        self.labels.insert(node, all);
         self.addresses.entry(node).or_default();
     }
 

@@ -44,6 +44,13 @@ pub(super) fn calico_rule(dice: &mut Dice, direction: Direction, is_global: bool
             _ => condition(dice, &mut rule.source),
         }
     }
+    if rule.hazard().is_some() {
+        rule.ip_version = None;
+        for end in [&mut rule.source, &mut rule.destination] {
+            end.nets.clear();
+            end.not_nets.clear();
+        }
+    }
     let may_match_http = action == RuleAction::Allow && rule.protocol.is_none_or(|protocol| protocol == TCP);
     if may_match_http && is_ingress && dice.is_one_in(12) {
         rule.http = Some(HttpMatch { methods: vec!["GET".to_owned()], paths: Vec::new() });

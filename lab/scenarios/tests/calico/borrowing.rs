@@ -51,7 +51,19 @@ fn older_agents_do_not_lend() {
     fix_address(&lab, "withheld", &of_old);
     lab.lab(&["pod", "add", "lent", "--node", "n2"]).ok();
     let refused = lab.lab(&["pod", "add", "withheld", "--node", "n2"]);
-    assert!(refused.code != 0 && refused.stderr.contains("n3"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("outside this node's blocks"), "{refused:?}");
+    // It would stop serving the network.
+    let file = lab.file("n1", "pool.yaml");
+    let spec = "{cidr: 172.30.0.0/16, disabled: true}";
+    std::fs::write(
+        &file,
+        format!(
+            "{{apiVersion: projectcalico.org/v3, kind: IPPool, metadata: {{name: nodes}}, spec: {spec}}}"
+        ),
+    )
+    .unwrap();
+    let refused = lab.verb("n1", &["apply", "-f", file.to_str().unwrap()]);
+    assert!(refused.code == 2 && refused.stderr.contains("the release on n3"), "{refused:?}");
     lab.full_within(SOON);
     lab.assert_full(4, &[]);
 }
@@ -108,6 +120,64 @@ fn fixed_addresses_work_on_any_node() {
     });
     lab.full_within(SOON);
     lab.assert_full(4, &[]);
+}
+
+/// The lender may have assigned an address while the borrower's entry was missing.
+#[test]
+fn a_lost_loan_is_requested_again() {
+    let lab = up("--store etcd --nodes 2 --pods 0");
+    for (pod, node, address) in
+        [("db1", "n1", "10.244.8.11"), ("db2", "n2", "10.244.8.12"), ("db3", "n2", "10.244.8.13")]
+    {
+        fix_address(&lab, pod, address);
+        lab.lab(&["pod", "add", pod, "--node", node]).ok();
+    }
+    lab.end_agent("n2", nix::sys::signal::Signal::SIGKILL);
+    let borrowed = lab.etcd_keys("block/").into_iter().filter(|key| key.contains("10.244.8.1"));
+    let record = lab.etcd_keys("node/").into_iter().filter(|key| key.contains(node_id(&lab, "n2").as_str()));
+    borrowed.chain(record).collect::<Vec<_>>().iter().for_each(|key| lab.etcd_forget(key));
+    fix_address(&lab, "heir", "10.244.8.12");
+    wait_until("n1 assigns the address", SOON, || lab.lab(&["pod", "add", "heir", "--node", "n1"]).code == 0);
+    lab.start_agent("n2");
+    let has_block = |block: &str| lab.blocks("n1", "n2").iter().any(|it| it == block);
+    wait_until("the free address is borrowed again", SOON, || has_block("10.244.8.13/32"));
+    wait_until("n2 reports the other pod", SOON, || {
+        lab.status("n2")["conditions"].to_string().contains("BlockTakenOver")
+    });
+    assert!(!has_block("10.244.8.12/32"));
+}
+
+fn node_id(lab: &Lab, node: &str) -> String {
+    let nodes = lab.ask("n1", &["nodes"]);
+    nodes.as_array().unwrap().iter().find(|row| row["name"] == node).unwrap()["id"].as_str().unwrap().into()
+}
+
+#[test]
+fn a_dead_lender_is_passed_over() {
+    let lab = Lab::up(
+        "t-lender",
+        &[
+            "--preset",
+            "calico",
+            "--nodes",
+            "3",
+            "--pods",
+            "0",
+            "--set",
+            "pools=[{cidr: 10.9.0.0/27, blockSize: 28}]",
+        ],
+    );
+    let owner = |block: &str| {
+        ["n1", "n2", "n3"]
+            .into_iter()
+            .find(|node| lab.blocks("n1", node).iter().any(|it| it == block))
+            .unwrap()
+    };
+    let (dead, alive) = (owner("10.9.0.0/28"), owner("10.9.0.16/28"));
+    let borrower = ["n1", "n2", "n3"].into_iter().find(|node| ![dead, alive].contains(node)).unwrap();
+    lab.end_agent(dead, nix::sys::signal::Signal::SIGKILL);
+    let add = || lab.lab(&["pod", "add", "a", "--node", borrower]).code == 0;
+    assert!(add() || add());
 }
 
 #[test]

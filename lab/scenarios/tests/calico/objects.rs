@@ -63,6 +63,8 @@ fn policies_of_administrators_are_enforced() {
     assert!(reaches_n2("default_web"));
     lab.verb("n1", &["node", "label", "n2", "role=vault"]).ok();
     wait_until("the node is selected", SOON, || !reaches_n2("default_web"));
+    let in_block = format!("{}:9000", lab.blocks("n1", "n2")[0].split('/').next().unwrap());
+    assert_eq!(lab.verb("n1", &["explain", "web", &in_block]).code, 1);
 
     // Automatic host endpoints have the labels that Kubernetes and Calico give them.
     put(
@@ -101,6 +103,12 @@ fn disabled_pools_only_end_masquerading() {
     assert_eq!(source(), lab.addresses("default/p1")[0]);
     let explained = lab.verb("n1", &["explain", "p1", "192.0.2.2:80"]).ok().stdout;
     assert!(explained.starts_with("allowed: "), "{explained}");
+    // A wide range does not become a pod range when the pool inside it is disabled.
+    put(&lab, "IPPool", "all", "{cidr: 0.0.0.0/0, disabled: true}");
+    put(&lab, "IPPool", "next", "{cidr: 10.8.0.0/16}");
+    put(&lab, "IPPool", "pods", "{cidr: 10.244.0.0/16, disabled: true}");
+    lab.lab(&["pod", "add", "late", "--node", "n1"]).ok();
+    lab.assert_full(2, &[]);
     lab.wait_until_healthy(&["n1"]);
 }
 
@@ -133,6 +141,8 @@ fn packets_to_unused_service_addresses_do_not_loop() {
     };
     let both = || [arrivals("198.51.100.9", "172.30.0.1"), arrivals("2001:db8:1::9", "fd00:30::1")];
     assert_eq!(both(), [1, 1]);
+    lab.lab(&["pod", "add", "p", "--node", "n1"]).ok();
+    assert!(lab.verb("n1", &["explain", "p", "198.51.100.9:80"]).stdout.contains("serviceLoopPrevention"));
     put(&lab, "FelixConfiguration", "default", "{serviceLoopPrevention: Disabled}");
     assert!(both().iter().all(|count| *count > 1));
 }

@@ -34,7 +34,7 @@ fn a_distant_peer_is_reached_through_its_gateway() {
     lab.in_pod("default/p1", &["ping", "-c1", "-W2", "198.51.100.1"]);
     lab.verb("n1", &["delete", "bgppeer", "far"]).ok();
     wait_until("both routes are gone", SOON, || {
-        route(&lab, "192.0.2.2") + &route(&lab, "198.51.100.0/24") == ""
+        route(&lab, "192.0.2.2").is_empty() && route(&lab, "198.51.100.0/24").is_empty()
     });
 }
 

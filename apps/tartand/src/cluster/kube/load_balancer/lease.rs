@@ -53,6 +53,10 @@ impl Election {
     }
 
     /// Renews, takes or observes the Lease. Returns how long to wait until the next call.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a Lease has a timestamp, but expiry is measured with Instant"
+    )]
     pub(super) fn step(&mut self, client: &KubeClient, nodes: usize) -> Result<Duration, KubeError> {
         let (resource, start) = (resources::own_leases(), Instant::now());
         let found: Option<Lease> = client.get(&resource, NAME)?;

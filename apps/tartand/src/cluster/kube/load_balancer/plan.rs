@@ -247,16 +247,25 @@ pub(super) fn plan<'a>(
     used.extend(managed.iter().flat_map(|service| service.addresses()));
     // An address that a Service asks for must not go to one that takes any.
     open.sort_by_key(|(.., request)| !matches!(request, Request::Address(_)));
-    let no_labels = BTreeMap::new();
+    let (no_labels, mut assigned) = (BTreeMap::new(), BTreeSet::new());
     for (index, family, request) in open {
         let Some(assignment) = assignments.get_mut(index) else { continue };
         if assignment.addresses.get(&family).is_some_and(|address| settings.still_fits(&request, *address)) {
             continue;
         }
         let labels = namespaces.get(assignment.service.name().0).unwrap_or(&no_labels);
-        match settings.choose(&request, family, labels, &used) {
+        // A Service may request one of its own external addresses.
+        let is_own = |address: &IpAddr| {
+            let holders = services.iter().filter(|it| it.addresses().contains(address));
+            holders.map(Service::name).eq([assignment.service.name()]) && !assigned.contains(address)
+        };
+        let nothing = BTreeSet::new();
+        let taken =
+            if matches!(&request, Request::Address(address) if is_own(address)) { &nothing } else { &used };
+        match settings.choose(&request, family, labels, taken) {
             Ok(address) => {
                 used.insert(address);
+                assigned.insert(address);
                 assignment.addresses.insert(family, address);
             }
             Err(problem) => assignment.problems.push(problem),

@@ -25,6 +25,10 @@ rules:
 - apiGroups: [""]
   resources: [services, endpoints]
   verbs: [get, list, watch]
+# To give Services of type LoadBalancer their addresses.
+- apiGroups: [""]
+  resources: [services/status]
+  verbs: [patch]
 - apiGroups: [discovery.k8s.io]
   resources: [endpointslices]
   verbs: [get, list, watch]
@@ -32,7 +36,7 @@ rules:
   resources: [networkpolicies]
   verbs: [get, list, watch]
 - apiGroups: [policy.networking.k8s.io]
-  resources: [clusternetworkpolicies]
+  resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies]
   verbs: [get, list, watch]
 - apiGroups: [security.istio.io]
   resources: [authorizationpolicies]
@@ -128,6 +132,35 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: tartan
+subjects:
+- kind: ServiceAccount
+  name: tartan
+  namespace: tartan-system
+---
+# Agents elect the one that assigns LoadBalancer addresses.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: tartan-election
+  namespace: tartan-system
+rules:
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  verbs: [create]
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  resourceNames: [tartan-load-balancer]
+  verbs: [get, update]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: tartan-election
+  namespace: tartan-system
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: tartan-election
 subjects:
 - kind: ServiceAccount
   name: tartan
@@ -586,6 +619,10 @@ spec:
               flowLog:
                 description: Whether nodes record their pods' connections. A network without a value is not logged.
                 type: boolean
+              nodeSourceAddress:
+                description: The address from which nodes connect to pods on the path direct. A network without a value uses block.
+                type: string
+                enum: [uplink, block]
               serviceMesh:
                 description: Whether policies can match HTTP requests, which pod proxies check with the agent.
                 type: boolean

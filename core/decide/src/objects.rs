@@ -101,6 +101,14 @@ mod tests {
         let labels = objects.node_labels(&node);
         let labels: Vec<(&str, &str)> =
             labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        assert_eq!(labels, [("kubernetes.io/hostname", "n1"), ("rack", "r1"), ("zone", "own")]);
+        assert_eq!(
+            labels,
+            [
+                ("kubernetes.io/hostname", "n1"),
+                ("kubernetes.io/os", "linux"),
+                ("rack", "r1"),
+                ("zone", "own")
+            ]
+        );
     }
 }

@@ -464,13 +464,14 @@ fn the_widest_pool_is_one_block() {
 }
 
 #[test]
-fn blocks_too_small_for_a_pod_give_nothing() {
+fn small_blocks_give_all_their_addresses() {
     for text in ["10.0.0.0/32", "10.0.0.0/31", "fd00::/127", "fd00::1/128"] {
         let block = cidr(text);
         let mut addresses = BlockAddresses::new(block);
-        assert_eq!((addresses.allocate(&[]), capacity(&block)), (None, 0), "{text}");
-        assert!(matches!(addresses.claim(block.first()), Err(IpamError::Reserved { .. })));
-        assert!(!addresses.release(block.first()).was_used);
+        let given: Vec<_> = std::iter::from_fn(|| addresses.allocate(&[])).collect();
+        assert_eq!((given.len() as u128, capacity(&block)), (block.size(), block.size()), "{text}");
+        assert_eq!((given.first(), given.last()), (Some(&block.first()), Some(&block.last())));
+        assert!(addresses.release(block.first()).was_used);
     }
 }
 

@@ -103,7 +103,7 @@ mod tests {
         let text = manifest_of(&[]).unwrap();
         assert_generated_file("deploy/tartan.yaml", &text);
         let own = text.split("kind: CustomResourceDefinition").next().unwrap();
-        assert!(own.lines().count() < 330 && !text.contains("{{"), "{own}");
+        assert!(own.lines().count() < 360 && !text.contains("{{"), "{own}");
     }
 
     #[test]

@@ -32,12 +32,12 @@ fn settings_of_felix_without_effect_are_named_unless_they_are_defaults() {
 #[test]
 fn a_policy_of_a_kind_that_is_not_enforced_is_a_warning_and_a_finding() {
     let agent = with_folder(
-        "{apiVersion: policy.networking.k8s.io/v1alpha1, kind: AdminNetworkPolicy, metadata: {name: shut}, spec: {}}",
+        "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: shut}, spec: {}}",
     );
     for verb in VERBS {
         let ran = agent.tartan(verb);
         assert!(
-            ran.stderr.contains("AdminNetworkPolicy is not enforced: write it as a ClusterNetworkPolicy"),
+            ran.stderr.contains("CiliumNetworkPolicy is not enforced: write it as a NetworkPolicy"),
             "{}",
             ran.stderr
         );

@@ -191,9 +191,14 @@ fn pods_keep_addresses_when_pools_are_added_or_deleted() {
 
 #[test]
 fn node_gets_blocks_only_from_eligible_pools() {
-    for closed in ["disabled: true", "assignmentMode: Manual", "nodeSelector: rack == 'r2'"] {
+    // A disabled pool with another range than the network's only ends masquerading.
+    for (range, closed) in [
+        ("10.244", "disabled: true"),
+        ("10.7", "assignmentMode: Manual"),
+        ("10.7", "nodeSelector: rack == 'r2'"),
+    ] {
         let mut world = world();
-        apply_pool(&mut world, "first", &format!("cidr: 10.7.0.0/16, {closed}"));
+        apply_pool(&mut world, "first", &format!("cidr: {range}.0.0/16, {closed}"));
         let refused = add(&mut world, "a").unwrap_err();
         assert!(matches!(refused, Refused::NoPodPool { .. }), "{refused}");
         let conditions = world.decide(&Scope::Network(default())).conditions;
@@ -325,10 +330,9 @@ fn path_is_selected_per_pool() {
     let (direct, vxlan) = (Path::Direct, Path::Vxlan);
     let on_link = [("10.7.2.0/26", vxlan), ("10.8.2.0/26", direct), ("10.9.2.0/26", direct)];
     assert_eq!(paths(&world, 2), (BTreeMap::from(on_link.map(|(block, path)| (cidr(block), path))), 0));
-    let behind = [("10.7.3.0/26", vxlan), ("10.8.3.0/26", vxlan)];
-    assert_eq!(paths(&world, 3), (BTreeMap::from(behind.map(|(block, path)| (cidr(block), path))), 1));
-    world.apply(Update::Block(default(), cidr("10.9.3.0/26"), None)).unwrap();
-    assert_eq!(paths(&world, 3).1, 0, "no remaining block of n3 needs a direct path");
+    // Without a tunnel, the routers between the nodes have to know the block.
+    let behind = [("10.7.3.0/26", vxlan), ("10.8.3.0/26", vxlan), ("10.9.3.0/26", direct)];
+    assert_eq!(paths(&world, 3), (BTreeMap::from(behind.map(|(block, path)| (cidr(block), path))), 0));
 }
 
 #[test]

@@ -37,11 +37,8 @@ fn mistakes_in_peers_have_a_place() {
             ("  node: n1\n  nodeSelector: all()", "6:17: set either node or nodeSelector, not both"),
             ("  asNumber: 1", "3:18: no peer is specified"),
             ("  maxRestartTime: 120", "5:19: \"120\" is not a restart time"),
-            ("  peerSelector: all()\n  ttlSecurity: 2", "6:16: only 1 is supported"),
-            (
-                "  peerSelector: all()\n  reachableBy: 192.0.2.9",
-                "6:16: reachableBy is not supported: add the route",
-            ),
+            ("  peerSelector: all()\n  ttlSecurity: 0", "6:16: write the number of links"),
+            ("  peerSelector: all()\n  reachableBy: 192.0.2.9", "6:16: reachableBy needs a peerIP"),
             ("  peerSelector: all()\n  localASNumber: 1", "6:18: localASNumber is not supported"),
         ],
     );
@@ -67,10 +64,7 @@ fn mistakes_in_configurations_and_filters_have_a_place() {
         "default",
         &[
             (advertised("gold").as_str(), "5:25: \"gold\" is neither a community nor the name of one"),
-            (
-                "  serviceLoadBalancerAggregation: Disabled",
-                "5:35: serviceLoadBalancerAggregation is not supported",
-            ),
+            ("  serviceLoadBalancerAggregation: Sometimes", "5:35: unknown variant"),
         ],
     );
     let rule = |rule: &str| format!("  exportV4: [{{action: Accept}}, {{{rule}}}]");
@@ -103,7 +97,7 @@ fn mistakes_in_pools_have_a_place() {
         &[
             ("  natOutgoing: true", "3:18: the pool has no address range: set cidr"),
             ("  cidr: 10.7.0.1/16", "5:9: 10.7.0.1/16 has host bits set: write 10.7.0.0/16"),
-            ("  cidr: 10.7.0.0/16\n  blockSize: 32", "6:14: block size 32 does not fit pool 10.7.0.0/16"),
+            ("  cidr: 10.7.0.0/16\n  blockSize: 33", "6:14: block size 33 does not fit pool 10.7.0.0/16"),
             ("  cidr: 10.7.0.0/27", "5:9: block size 26 does not fit pool 10.7.0.0/27"),
             (
                 "  cidr: 169.254.0.0/16",
@@ -164,10 +158,8 @@ fn a_pool_for_services_or_tunnels_is_none_for_pods() {
         warnings(ObjectKind::IpPool, &text).into_iter().map(|remark| remark.message).collect::<Vec<_>>()
     };
     assert_eq!(remarks("allowedUses: [Workload, Tunnel]"), [""; 0]);
-    assert_eq!(
-        remarks("allowedUses: [LoadBalancer]"),
-        ["allowedUses works differently: only pods get addresses, and only from pools that allow Workload"]
-    );
+    assert_eq!(remarks("allowedUses: [LoadBalancer]"), [""; 0]);
+    assert!(remarks("allowedUses: [Tunnel]")[0].starts_with("allowedUses works differently"));
     assert_eq!(
         remarks("ipipMode: Always"),
         [

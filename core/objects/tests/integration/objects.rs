@@ -22,7 +22,7 @@ fn refused_spec(spec: &str) -> String {
 
 #[test]
 fn keys_that_do_not_exist() {
-    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog");
+    assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog, nodeSourceAddress");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
@@ -73,8 +73,8 @@ fn what_a_later_release_serves() {
 
 #[test]
 fn heads_that_are_none() {
-    assert_snapshot!(refused("kind: Deployment\napiVersion: apps/v1\n"), @r#"net.yaml:1:1: kind "Deployment" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy"#);
-    assert_snapshot!(refused("kind: clusternetwork\n"), @r#"net.yaml:1:1: kind "clusternetwork" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy"#);
+    assert_snapshot!(refused("kind: Deployment\napiVersion: apps/v1\n"), @r#"net.yaml:1:1: kind "Deployment" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, AdminNetworkPolicy, BaselineAdminNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy"#);
+    assert_snapshot!(refused("kind: clusternetwork\n"), @r#"net.yaml:1:1: kind "clusternetwork" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, AdminNetworkPolicy, BaselineAdminNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy"#);
     assert_snapshot!(refused("apiVersion: v1\n"), @"net.yaml:1:1: missing field `kind`");
     assert_snapshot!(refused(&HEAD.replace("tartan.dev/v1alpha1", "v2")), @r#"net.yaml:1:1: apiVersion "v2" is not supported for ClusterNetwork; write tartan.dev/v1alpha1"#);
     assert_snapshot!(refused(&HEAD.replace("default", "Default")), @r#"net.yaml:3:18: "Default" is not a valid name: use at most 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"#);

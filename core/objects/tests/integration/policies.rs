@@ -264,6 +264,23 @@ spec:
     to: [{networks: [10.0.0.0/8, "fd00::/8"]}]
     protocols: [{udp: {destinationPort: {range: {start: 1, end: 1023}}}}]
 ---
+apiVersion: policy.networking.k8s.io/v1alpha1
+kind: AdminNetworkPolicy
+metadata: {name: admin, uid: "1"}
+spec:
+  priority: 5
+  subject: {namespaces: {}}
+  ingress: [{action: Pass, from: [{namespaces: {}}], ports: [{namedPort: http}, {portNumber: {protocol: TCP, port: 80}}]}]
+  egress: [{action: Allow, to: [{nodes: {}}], ports: [{portRange: {protocol: UDP, start: 1, end: 1023}}]}]
+status: {conditions: []}
+---
+apiVersion: policy.networking.k8s.io/v1alpha1
+kind: BaselineAdminNetworkPolicy
+metadata: {name: default}
+spec:
+  subject: {pods: {namespaceSelector: {}, podSelector: {}}}
+  egress: [{action: Deny, to: [{networks: [10.0.0.0/8]}]}]
+---
 apiVersion: v1
 kind: Service
 metadata: {name: web, namespace: shop}

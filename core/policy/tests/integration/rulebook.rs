@@ -234,11 +234,25 @@ fn tiers_are_evaluated_in_order() {
     // Reverse the order of the tiers.
     put(&mut book, &tier("late", "{order: 5}"));
     assert!(!allows(&book, "203.0.113.1", "10.0.0.1", 80));
-    // Kubernetes NetworkPolicies are in the tier `default`, which can be reordered too.
+    // Kubernetes NetworkPolicies are in the tier `default`, which earlier releases could reorder too.
     let isolated = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\n\
                     metadata: {name: p, namespace: x}\nspec: {podSelector: {matchLabels: {app: b}}}\n";
-    put(&mut book, &[isolated, &tier("late", "{order: 30}"), &tier("default", "{order: 1}")].concat());
+    put(&mut book, &[isolated, &tier("late", "{order: 30}")].concat());
+    let stored = r#"{"apiVersion": "projectcalico.org/v3", "kind": "Tier", "metadata": {"name": "default"}, "spec": {"order": 1}}"#;
+    let stored =
+        PolicyObject::from_stored(PolicyObjectKind::Tier, stored.as_bytes()).unwrap();
+    book.put(PolicyObjectKind::Tier, &name("default"), Some(Arc::new(stored)));
+    book.settle();
+    assert!(matches!(book.warnings()[..], [PolicyWarning::Hazard { .. }]));
     assert!(!allows(&book, "203.0.113.1", "10.0.0.2", 80) && allows(&book, "203.0.113.1", "10.0.0.1", 80));
+}
+
+#[test]
+fn the_default_tier_without_an_order_stays_before_the_baseline() {
+    let baseline = global("baseline", "{tier: kube-baseline, ingress: [{action: Allow}]}");
+    let closed = global("closed", "{ingress: [{action: Deny}]}");
+    let book = book(&[baseline, closed, object("Tier", "name: default", "{}")].concat());
+    assert!(!allows(&book, "203.0.113.1", "10.0.0.1", 80));
 }
 
 #[test]

@@ -9,12 +9,13 @@ spec:
 ---
 apiVersion: projectcalico.org/v3
 kind: NetworkPolicy
-metadata: {name: of-the-other, namespace: x}
+metadata: {name: neither, namespace: x}
 spec:
   selector: pod == 'b'
   ingress:
-  - {action: Allow, ipVersion: 4, source: {nets: ["::/0"]}}
-  - {action: Allow, ipVersion: 6, source: {nets: [0.0.0.0/0]}}
+  - {action: Deny, ipVersion: 4}
+  - {action: Deny, ipVersion: 6}
+  - {action: Allow}
 ---
 apiVersion: projectcalico.org/v3
 kind: NetworkPolicy

@@ -19,6 +19,8 @@ const NEWER: [&str; 2] = ["endpointslices", "ipamconfigurations"];
 /// (https://github.com/projectcalico/calico, `apiserver/pkg/registry/projectcalico/authorizer`).
 const IN_TIERS: [&str; 4] =
     ["networkpolicies", "globalnetworkpolicies", "stagednetworkpolicies", "stagedglobalnetworkpolicies"];
+/// The test of LoadBalancer Services on a real cluster uses this Role, and the right to write the status of Services.
+const ELECTION: &str = "tartan-election";
 /// How long agents may take to use a right. A node's health is written when it has lasted for 15 s.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -44,6 +46,7 @@ fn granted() -> Vec<Right> {
     let is_role =
         |object: &&str| object.contains("\nkind: ClusterRole\n") || object.contains("\nkind: Role\n");
     let roles = MANIFEST.split("\n---\n").filter(is_role).map(|role| from_yaml::<Value>(role).unwrap());
+    let roles = roles.filter(|role| role["metadata"]["name"] != ELECTION);
     let mut rights = Vec::new();
     for rule in roles.flat_map(|role| role["rules"].as_array().unwrap().clone()) {
         let texts = |key: &str| serde_json::from_value::<Vec<String>>(rule[key].clone()).unwrap();
@@ -84,9 +87,10 @@ fn needs(request: &str) -> Vec<Need> {
 }
 
 /// The path of a group's API.
-fn api(group: &str) -> String {
+fn api(group: &str, plural: &str) -> String {
     let version = match group {
         "" => return "/api/v1".into(),
+        "policy.networking.k8s.io" if plural.contains("admin") => "v1alpha1",
         "policy.networking.k8s.io" => "v1alpha2",
         "projectcalico.org" => "v3",
         "tartan.dev" => "v1alpha1",
@@ -114,7 +118,7 @@ fn fill(server: &Server, granted: &[Right], missing: &[&str]) {
     let is_kind =
         |right: &&Right| !right.resource.contains(['.', '/']) && !missing.contains(&right.resource.as_str());
     for Right { groups, resource, .. } in granted.iter().filter(is_kind) {
-        for api in groups.iter().map(|group| api(group)) {
+        for api in groups.iter().map(|group| api(group, resource)) {
             server.define(&api, resource);
             server.put(&format!("{api}/{resource}/default"), json!({"spec": spec(resource)}));
         }
@@ -137,6 +141,7 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         right.resource != "clusternetworks" || !["create", "patch"].contains(&right.verb.as_str())
     };
     let mut unused: Vec<&Right> = granted.iter().filter(is_agents).collect();
+    unused.retain(|right| right.resource != "services/status");
     for missing in [OLDER, NEWER] {
         let server = start_server();
         server.list_apart();

@@ -158,7 +158,9 @@ pub(crate) fn test(
     let judge = if objects.files.is_empty() {
         Judge::Agent(agent()?)
     } else {
-        Judge::Site(Box::new(site(&objects.files)?))
+        let objects = files::read_offline(&objects.files)?;
+        expected.iter().for_each(|list| expected::warn_of_unknown_nodes(list, &objects));
+        Judge::Site(Box::new(OfflineCluster::new(&objects)))
     };
     for list in expected {
         let found = list.iter().map(|one| one.compare(|asked| judge.ask(asked)));

@@ -83,6 +83,9 @@ pub enum Refused {
         /// This node's usable blocks of the same family.
         held: Vec<Cidr>,
     },
+    /// The requested address is in a network whose nodes borrow addresses, but this one is not available.
+    #[error("{address} is requested, but {reason}; request another address, or omit it")]
+    NotBorrowed { address: IpAddr, reason: String },
     /// The requested address belongs to another node, which has not lent it yet.
     #[error(
         "{address} is in a block of {}, and cannot be borrowed: it is in use there, or that node is unreachable",
@@ -138,6 +141,7 @@ impl Refused {
             | Refused::TwoAddresses(..)
             | Refused::BadAddress(_)
             | Refused::NotHeld { .. }
+            | Refused::NotBorrowed { .. }
             | Refused::NotFree(_)
             | Refused::NoSegment(_)
             | Refused::Exists { .. } => false,

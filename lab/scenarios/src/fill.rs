@@ -15,7 +15,7 @@ use crate::{Chance, Lab, holds_within};
 pub const ONE_BLOCK: &str = "pools=[{cidr: 10.9.0.0/27, blockSize: 27}]";
 /// A block's first two addresses and its last one are not for pods.
 const CAPACITY: usize = 29;
-const TIMEOUT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab with the pool [`ONE_BLOCK`] and no pods.
 pub struct Fill<'a> {
@@ -25,6 +25,25 @@ pub struct Fill<'a> {
     pub nodes: &'a [(&'a str, &'a Path)],
     /// Adds a pod with a name to a node, and returns whether that succeeded.
     pub add: &'a (dyn Fn(&str, &str) -> bool + Sync),
+}
+
+/// Runs the agent in `old` on one of four nodes, and fills the pool from the other three.
+pub fn fill_beside_older_agent(lab: &Lab, old: &Path, add: &(dyn Fn(&str, &str) -> bool + Sync)) {
+    // The block has two spare addresses for borrowing nodes. The older agent returns the pod address that the third one took.
+    let has_pod_address = |node: &&str| {
+        lab.blocks("n1", node)
+            .iter()
+            .any(|block| !["10.9.0.0/27", "10.9.0.1/32", "10.9.0.31/32"].contains(&block.as_str()))
+    };
+    let find = || ["n1", "n2", "n3", "n4"].into_iter().find(has_pod_address);
+    assert!(holds_within(TIMEOUT, || find().is_some()), "{}", lab.verb("n1", &["ipam"]).stdout);
+    let older = find().expect("it was there");
+    lab.end_agent(older, Signal::SIGTERM);
+    lab.start_agent_of(old, older);
+    let others = ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != older);
+    let nodes: Vec<(&str, &Path)> = others.map(|node| (node, lab.programs())).collect();
+    Fill { lab, nodes: &nodes, add }.check(0);
+    assert!(!add(older, "late"), "the older agent has assigned an address of a full pool");
 }
 
 impl Fill<'_> {

@@ -163,7 +163,11 @@ const ROWS: &[Row] = &[
         .of("installs", "load_balancers::")
         .needs(image),
     row("borrowing", "three nodes fill a pool of one block while agents are killed, also beside an older agent")
-        .of("calico", "borrowing::three_nodes_fill_one_block_"),
+        .of("calico", "borrowing::three_nodes_fill_one_block_")
+.needs(releases::run),
+    row("borrowing-kubernetes", "three nodes fill a pool of one block on Kubernetes, beside an older agent")
+        .of("api", "three_nodes_fill_one_block_")
+.needs(|root| image(root).and_then(|()| releases::run(root))),
     row("helm", "Helm installs into an existing namespace, and upgrades change only the keys that they name")
         .of("installs", "helm::")
         .needs(image),

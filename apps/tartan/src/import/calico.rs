@@ -263,6 +263,10 @@ impl Import {
             match key {
                 "veth_mtu" => self.mtu = pending("veth_mtu"),
                 "calico_backend" if value != "bird" => self.no_bgp = pending("calico_backend"),
+                "cni_network_config" => {
+                    let note = "Tartan's plugin replaces Calico's and its IPAM plugin, and supports host ports and bandwidth limits; add other chained plugins to 10-tartan.conflist";
+                    self.report.add(&format!("{label} {key}"), changed(note));
+                }
                 "calico_backend" => self.report.setting(label, key, value, kept("")),
                 _ => self.report.add(
                     &format!("{label} {key}"),
@@ -336,13 +340,15 @@ impl Import {
             self.report.add(&format!("pool {range} without encapsulation"), changed(note));
         }
         let Some(Pending { object, key, value }) = self.no_bgp.take() else { return };
-        let verdict = if self.has_pool_objects && self.pools.need_objects() {
-            changed("the IPPools need a network with BGP, so nodes speak BGP with each other")
+        let verdict = if self.has_pool_objects {
+            changed(
+                "IPPools need a network with BGP, so nodes speak BGP with each other; to avoid that, delete the IPPools, and set `fabric: overlay`",
+            )
         } else {
             self.spec.insert("fabric".into(), "overlay".into());
             self.spec.remove("bgp");
             kept(
-                "as `fabric: overlay`; this network takes its pools from spec.pools, and ignores IPPools and BGP objects",
+                "as `fabric: overlay`; this network takes its pools from spec.pools, so delete Calico's IPPools and BGP objects",
             )
         };
         self.report.setting(&object, key, &value, verdict);

@@ -13,6 +13,7 @@ use tartan_objects::object;
 use crate::args::icmp;
 use crate::files::{self, BadInput};
 use crate::output::say;
+use tartan_objects::object::Object;
 use tartan_policy::analysis::OfflineCluster;
 
 /// A connection, with what should become of it.
@@ -121,6 +122,20 @@ impl Written {
             icmp,
             http,
         })
+    }
+}
+
+/// Warns if a policy has the peer `nodes` and a case names its server by address, because files do not say which node has it.
+pub(super) fn warn_of_unknown_nodes(cases: &[Expected], objects: &[Object]) {
+    let selects_nodes = |object: &Object| matches!(object, Object::Policy(policy) if policy.cluster_policy().is_some_and(|spec| spec.selects_nodes()));
+    let by_address =
+        cases.iter().find(|case| matches!(case.asked.destination, tartan_api::explain::Party::Address(_)));
+    if let Some(case) = by_address.filter(|_| objects.iter().any(selects_nodes)) {
+        say(format_args!(
+            "warning: {}: a policy has the peer `nodes`, and only HostEndpoints tell which addresses nodes have; if this is a \
+             node, write node:NAME:PORT, and add its labels as a Node of projectcalico.org/v3",
+            case.place
+        ));
     }
 }
 

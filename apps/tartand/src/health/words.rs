@@ -25,14 +25,18 @@ impl Prober {
         }
     }
 
-    /// Returns the state of the path to a peer for one network and family.
+    /// Returns the state of the path to a peer for one network and family. Pools can take different paths, so `path` is
+    /// preferred if it is probed.
     pub(crate) fn target(
         &self,
         peer: &NodeId,
         network: &NetworkName,
         family: Family,
+        path: Option<Path>,
     ) -> Option<TargetReport> {
-        self.engine().report(peer).find(|target| target.network == *network && target.family == family)
+        let targets =
+            self.engine().report(peer).filter(|target| target.network == *network && target.family == family);
+        targets.min_by_key(|target| Some(target.path) != path)
     }
 
     /// Describes what is wrong with the paths to a peer. Families and networks with the same fault share a sentence.

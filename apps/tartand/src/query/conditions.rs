@@ -7,7 +7,9 @@ use tartan_api::verb::{BgpPeerRow, ConditionRow};
 use tartan_dataplane::{Row, StepError};
 use tartan_decide::{Condition, Phase, Scope, query};
 use tartan_handshake::Failure;
-use tartan_model::{Attachment, Cidr, CutTraffic, Endpoint, IfName, NetworkName, Node, NodeId, PodName};
+use tartan_model::{
+    Attachment, Cidr, CutTraffic, Endpoint, Family, IfName, NetworkName, Node, NodeId, PodName,
+};
 use tartan_probe::{Engine, Health};
 use tartan_reconcile::OutOfSync;
 
@@ -325,8 +327,20 @@ impl View<'_> {
         // Without an answer to handshakes it may as well be down.
         let is_refused = || self.tunnel.failure_with(node) != Some(Failure::NoAnswer);
         let no_keys = || query::missing_keys(self.state.world(), node).filter(|_| is_refused());
-        let route = self.missing_route(node).or_else(|| self.other_route(node));
-        route.map(Into::into).or_else(|| no_keys().map(|reason| reason.to_string()))
+        let works_in = |family: &Family| {
+            let mut targets =
+                self.prober.engine().report(node).filter(|target| target.family == *family).peekable();
+            targets.peek().is_some() && targets.all(|target| target.health == Health::Works)
+        };
+        let family = match Family::ALL.map(|family| works_in(&family)) {
+            [true, false] => "IPv6: ",
+            [false, true] => "IPv4: ",
+            _ => "",
+        };
+        let missing = self.missing_route(node).map(|cause| format!("{family}{cause}"));
+        missing
+            .or_else(|| self.other_route(node).map(Into::into))
+            .or_else(|| no_keys().map(|reason| reason.to_string()))
     }
 
     /// Why a node does not answer, if packets to its pods go another way.

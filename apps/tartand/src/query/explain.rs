@@ -163,8 +163,14 @@ impl RoutingState for View<'_> {
         self.routing.report_route_to(to, self.kernel)
     }
 
-    fn path_error(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<String> {
-        let target = self.prober.target(node, network, family);
+    fn path_error(
+        &self,
+        node: &NodeId,
+        network: &NetworkName,
+        family: Family,
+        path: Option<Path>,
+    ) -> Option<String> {
+        let target = self.prober.target(node, network, family, path);
         let target = target.filter(|target| !matches!(target.health, Health::Works | Health::Unknown))?;
         let error = || describe(self.state.world(), node, &target, self.prober.moment(self.now));
         Some(self.cause_of_silence(node).unwrap_or_else(error))

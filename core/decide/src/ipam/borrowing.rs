@@ -23,12 +23,34 @@ pub(crate) fn has_host_routes(network: &Network) -> bool {
 
 /// Returns true if this node may borrow addresses in a network.
 fn may_borrow(world: &World, network: &Network) -> bool {
-    let is_strict =
-        world.networks.ipam_rules(&network.name).is_some_and(|rules| rules.strict_affinity == Some(true));
     // An older agent takes the first address of every block for its node's, and would match a pod as a host endpoint.
     let confuses_older_agent =
         || !world.policy.hosts().all().is_empty() && world.peers.iter().any(|peer| peer.loans.is_none());
-    world.ipam.loans.is_enabled() && has_host_routes(network) && !is_strict && !confuses_older_agent()
+    world.ipam.loans.is_enabled()
+        && has_host_routes(network)
+        && !is_strict(world, network)
+        && !confuses_older_agent()
+}
+
+fn is_strict(world: &World, network: &Network) -> bool {
+    world.networks.ipam_rules(&network.name).is_some_and(|rules| rules.strict_affinity == Some(true))
+}
+
+/// Says why this node cannot borrow an address from another node's block, in a network that supports loans.
+pub(crate) fn obstacle(world: &World, network: &Network, address: IpAddr) -> Option<String> {
+    let (_, owner) = world.ipam.enclosing(&network.name, &Cidr::host(address))?;
+    let reason = if !world.ipam.loans.is_enabled() || !has_host_routes(network) || owner == world.local.id() {
+        return None;
+    } else if network.pools.iter().any(|pool| pool.is_closed() && pool.cidr().contains(address)) {
+        "its IPPool is disabled"
+    } else if is_strict(world, network) {
+        "the IPAMConfiguration has strictAffinity"
+    } else if !world.ipam.loans.is_lender(&owner) || !may_borrow(world, network) {
+        "borrowing needs an upgrade of the older nodes"
+    } else {
+        return None;
+    };
+    Some(format!("it is in a block of node {}, and {reason}", world.peers.name_of(&owner)))
 }
 
 /// Returns the peer that can lend an address, with the block that contains the address.

@@ -144,7 +144,10 @@ pub(crate) fn admits_address(
     if let Candidates::Address(address) = candidates
         && reason.is_some()
     {
-        return Err(world.ipam.not_held(network, *address, &world.local, &world.peers));
+        return Err(match borrowing::obstacle(world, network, *address) {
+            Some(reason) => Refused::NotBorrowed { address: *address, reason },
+            None => world.ipam.not_held(network, *address, &world.local, &world.peers),
+        });
     }
     Err(Refused::NoAddress { network: network.name.clone(), family, reason })
 }

@@ -55,7 +55,13 @@ pub trait RoutingState {
     fn learned_route(&self, to: IpAddr) -> Option<RouteRow>;
 
     /// Returns the current problem with the path to another node, for one network and address family.
-    fn path_error(&self, node: &NodeId, network: &NetworkName, family: Family) -> Option<String>;
+    fn path_error(
+        &self,
+        node: &NodeId,
+        network: &NetworkName,
+        family: Family,
+        path: Option<Path>,
+    ) -> Option<String>;
 
     /// Returns true if a peer's pods are known to be reachable, although no route to them may have been learned.
     fn is_routed(&self, node: &NodeId) -> bool;
@@ -397,7 +403,7 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
         let client = addresses::node_of(world, from).filter(|_| is_here(to));
         let problem = client.and_then(|node| {
             let network = addresses::network_of(world, from)?;
-            path_problem(world, &node, network, from, routing)
+            path_problem(world, &node, network, (from, None), routing)
         });
         return PathReport { problem, ..PathReport::default() };
     }
@@ -444,7 +450,9 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
             format!("no BGP route to block {block} of node {name}; for details, run: tartan bgp peers")
         }))
     } else {
-        network.and_then(|network| path_problem(world, &peer, network, to, routing))
+        network.and_then(|network| {
+            path_problem(world, &peer, network, (to, Some(routes.selected.path)), routing)
+        })
     };
     let mtu = routes.mtu.or_else(|| network.and_then(|network| paths::pod_mtu(world, network)));
     let path = routes.selected.path;
@@ -463,10 +471,10 @@ fn path_problem(
     world: &World,
     node: &NodeId,
     network: &Network,
-    pod: IpAddr,
+    (pod, path): (IpAddr, Option<Path>),
     routing: &impl RoutingState,
 ) -> Option<String> {
-    let error = routing.path_error(node, &network.name, Family::of(pod))?;
+    let error = routing.path_error(node, &network.name, Family::of(pod), path)?;
     Some(format!("node {}: {error}", world.peers.name_of(node)))
 }
 

@@ -251,7 +251,9 @@ impl NetworkChange<'_> {
             [own, peer].map(|node| Node { sleeve: node.sleeve.or(Some(end)), ..node.clone() });
         let misdirected = |path: &SelectedPath| paths::why_misdirected(self.after, peer, path);
         let choice = tartan_paths::choose(&own_then, &peer_then, &[path], family, misdirected);
-        let Some(selected) = choice.selected else {
+        let is_routed = path == Path::Direct && new.bgp.is_some() && self.is_in_use(peer, path);
+        let routed = || tartan_paths::through_routers(own, peer, family).filter(|_| is_routed);
+        let Some(selected) = choice.selected.or_else(routed) else {
             return Evidence::Doubt(
                 choice.rejected.iter().map(|rejected| rejected.reason.to_string()).collect(),
             );

@@ -313,7 +313,13 @@ impl RoutingState for NoRoutes {
     fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
         None
     }
-    fn path_error(&self, _: &NodeId, _: &NetworkName, _: Family) -> Option<String> {
+    fn path_error(
+        &self,
+        _: &NodeId,
+        _: &NetworkName,
+        _: Family,
+        _: Option<tartan_model::Path>,
+    ) -> Option<String> {
         None
     }
     fn missing_router(&self) -> Option<IpAddr> {

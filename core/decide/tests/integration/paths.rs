@@ -501,7 +501,7 @@ impl RoutingState for StubRoutes {
         })
     }
 
-    fn path_error(&self, _: &NodeId, _: &NetworkName, _: Family) -> Option<String> {
+    fn path_error(&self, _: &NodeId, _: &NetworkName, _: Family, _: Option<Path>) -> Option<String> {
         self.error.map(Into::into)
     }
 

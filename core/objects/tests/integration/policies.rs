@@ -346,13 +346,13 @@ fn whole_objects_of_a_cluster_are_taken() {
     assert_eq!(staged.spec.staged_action, StagedAction::Delete);
     let PolicyObject::GlobalNetworkSet(set) = &objects[7] else { panic!() };
     assert!(set.spec.nets.is_empty() && set.metadata.labels.len() == 1);
-    let PolicyObject::FelixConfiguration(felix) = &objects[12] else { panic!() };
+    let PolicyObject::FelixConfiguration(felix) = &objects[14] else { panic!() };
     let failsafe = felix.spec.failsafe_inbound_host_ports.as_ref().unwrap();
     assert_eq!(failsafe.iter().map(|it| (it.protocol.0, it.port)).collect::<Vec<_>>(), [(6, 22), (17, 68)]);
     assert_eq!(felix.spec.failsafe_outbound_host_ports, Some(Vec::new()));
-    let PolicyObject::KubeControllersConfiguration(controllers) = &objects[13] else { panic!() };
+    let PolicyObject::KubeControllersConfiguration(controllers) = &objects[15] else { panic!() };
     assert!(controllers.spec.creates_host_endpoints);
-    let PolicyObject::AuthorizationPolicy(policy) = &objects[14] else { panic!() };
+    let PolicyObject::AuthorizationPolicy(policy) = &objects[16] else { panic!() };
     assert_eq!((policy.spec.action, policy.spec.rules.len()), (AuthorizationAction::Deny, 2));
 }
 

@@ -239,8 +239,7 @@ fn tiers_are_evaluated_in_order() {
                     metadata: {name: p, namespace: x}\nspec: {podSelector: {matchLabels: {app: b}}}\n";
     put(&mut book, &[isolated, &tier("late", "{order: 30}")].concat());
     let stored = r#"{"apiVersion": "projectcalico.org/v3", "kind": "Tier", "metadata": {"name": "default"}, "spec": {"order": 1}}"#;
-    let stored =
-        PolicyObject::from_stored(PolicyObjectKind::Tier, stored.as_bytes()).unwrap();
+    let stored = PolicyObject::from_stored(PolicyObjectKind::Tier, stored.as_bytes()).unwrap();
     book.put(PolicyObjectKind::Tier, &name("default"), Some(Arc::new(stored)));
     book.settle();
     assert!(matches!(book.warnings()[..], [PolicyWarning::Hazard { .. }]));

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
 use tartan_model::Cidr;
-use tartan_scenarios::fill::{Fill, ONE_BLOCK};
-use tartan_scenarios::{Lab, programs, wait_until};
+use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
+use tartan_scenarios::{Lab, programs, programs_of_54023dff, wait_until};
 
 use crate::stage::{CATCH_UP, answers, netns, on_newest, wait_until_full};
 
@@ -55,6 +55,18 @@ fn three_nodes_fill_one_block() {
         let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
         let kills = Fill { lab: &lab, nodes: &nodes, add: &add }.check(0);
         println!("{kills} agents were killed");
+    });
+}
+
+/// The older agent cannot borrow, and must not take an address that is in use.
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn three_nodes_fill_one_block_beside_an_older_agent() {
+    let Some(old) = programs_of_54023dff() else { return };
+    on_newest("mixed", &[&[], &[], &[], &[]], &["preset=calico", ONE_BLOCK], |agents| {
+        let lab = Lab::borrowed(&agents.name().to_string());
+        let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
+        fill_beside_older_agent(&lab, old.path(), &add);
     });
 }
 

@@ -1,8 +1,6 @@
 //! Pods with addresses from the blocks of other nodes, and blocks of a single address.
 
-use std::path::Path;
-
-use tartan_scenarios::fill::{Fill, ONE_BLOCK};
+use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
 use tartan_scenarios::{Lab, policies, programs, programs_of_54023dff, wait_until};
 
 use crate::{SOON, caller, put, up};
@@ -14,15 +12,15 @@ fn one_block(nodes: &str) -> Lab {
     )
 }
 
-fn fill(lab: &Lab, nodes: &[(&str, &Path)], seed: u64) {
-    let add = |node: &str, pod: &str| lab.lab(&["pod", "add", pod, "--node", node]).code == 0;
-    let kills = Fill { lab, nodes, add: &add }.check(seed);
-    println!("seed {seed}: {kills} agents were killed");
+fn add_pod(lab: &Lab, node: &str, pod: &str) -> bool {
+    lab.lab(&["pod", "add", pod, "--node", node]).code == 0
 }
 
 fn fill_on_etcd(seed: u64) {
     let (lab, programs) = (one_block("3"), programs());
-    fill(&lab, &["n1", "n2", "n3"].map(|node| (node, programs.as_path())), seed);
+    let nodes = ["n1", "n2", "n3"].map(|node| (node, programs.as_path()));
+    let kills = Fill { lab: &lab, nodes: &nodes, add: &|node, pod| add_pod(&lab, node, pod) }.check(seed);
+    println!("seed {seed}: {kills} agents were killed");
 }
 
 #[test]
@@ -51,7 +49,7 @@ fn older_agents_do_not_lend() {
     fix_address(&lab, "withheld", &of_old);
     lab.lab(&["pod", "add", "lent", "--node", "n2"]).ok();
     let refused = lab.lab(&["pod", "add", "withheld", "--node", "n2"]);
-    assert!(refused.code != 0 && refused.stderr.contains("outside this node's blocks"), "{refused:?}");
+    assert!(refused.code != 0 && refused.stderr.contains("a block of node n3"), "{refused:?}");
     // It would stop serving the network.
     let file = lab.file("n1", "pool.yaml");
     let spec = "{cidr: 172.30.0.0/16, disabled: true}";
@@ -73,15 +71,8 @@ fn older_agents_do_not_lend() {
 #[ignore = "minutes: cargo xtask soak"]
 fn three_nodes_fill_one_block_beside_an_older_agent() {
     let Some(old) = programs_of_54023dff() else { return };
-    let (lab, new) = (one_block("4"), programs());
-    // It must not be the owner of the block.
-    let owns = |node: &&str| lab.blocks("n1", node).iter().any(|block| block.ends_with("/27"));
-    let older = ["n4", "n3"].into_iter().find(|node| !owns(node)).unwrap();
-    lab.end_agent(older, nix::sys::signal::Signal::SIGTERM);
-    lab.start_agent_of(old.path(), older);
-    let nodes = ["n1", "n2", "n3", "n4"].into_iter().filter(|node| *node != older);
-    fill(&lab, &nodes.map(|node| (node, new.as_path())).collect::<Vec<_>>(), 0);
-    assert_ne!(lab.lab(&["pod", "add", "late", "--node", older]).code, 0);
+    let lab = one_block("4");
+    fill_beside_older_agent(&lab, old.path(), &|node, pod| add_pod(&lab, node, pod));
 }
 
 fn fix_address(lab: &Lab, pod: &str, addresses: &str) {

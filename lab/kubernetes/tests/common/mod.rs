@@ -158,6 +158,19 @@ impl Shared {
         self.kubectl(words).unwrap_or_else(|error| panic!("{error:#}"))
     }
 
+    /// Runs the commands of a page of the manual, and checks that the page shows their real output.
+    pub(crate) fn check_page(&self, page: &str) {
+        let kubectl = self.control().kubectl(&[]);
+        let scripts = kubectl.get_args().next().map(Path::new).and_then(Path::parent).unwrap();
+        let path = format!("{}:{}:/usr/bin:/bin", scripts.display(), tartan_scenarios::programs().display());
+        let work = tempfile::tempdir().unwrap();
+        tartan_docs::Transcript::read(page).check(|_, script| {
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-euc", script]).env("PATH", &path).current_dir(work.path());
+            shell.stdin(std::process::Stdio::null()).output().unwrap()
+        });
+    }
+
     /// Makes a namespace, which is deleted with what this gives.
     pub(crate) fn namespace(&self, name: &'static str) -> Namespace<'_> {
         self.ok(&["create", "namespace", name]);

@@ -80,7 +80,6 @@ fn install() -> Option<Shared> {
     let objects = [
         calico("BGPPeer", "ipv4", &json!({"peerIP": "172.30.255.254", "asNumber": 65000})),
         calico("BGPPeer", "ipv6", &json!({"peerIP": "fd00:30::ffff:ffff:ffff:fffe", "asNumber": 65000})),
-        calico("IPPool", "lb-ipv4", &json!({"cidr": "198.51.100.0/29", "allowedUses": ["LoadBalancer"]})),
         calico("IPPool", "lb-ipv6", &json!({"cidr": "2001:db8:1::/120", "allowedUses": ["LoadBalancer"]})),
     ];
     cluster.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).unwrap();
@@ -91,6 +90,8 @@ fn install() -> Option<Shared> {
 #[ignore = "minutes: cargo xtask soak"]
 fn services_get_addresses_that_routers_learn() {
     let Some(cluster) = install() else { return };
+    // The guide creates the IPv4 pool.
+    cluster.check_page("docs/guides/load-balancers.md");
     let namespace = cluster.namespace("lb");
     namespace.pods(&["web@n1"])[0].answer().unwrap();
     add_service(&cluster, "foreign", &json!({}), &[("loadBalancerClass", "example.com/other")]);

@@ -12,7 +12,8 @@ use hosts::Hosts;
 use sandbox::Sandbox;
 
 /// Pages that `lab/kubernetes` runs.
-const KUBERNETES: [&str; 2] = ["docs/guides/kubernetes.md", "docs/guides/kubernetes-lab.md"];
+const KUBERNETES: [&str; 3] =
+    ["docs/guides/kubernetes.md", "docs/guides/kubernetes-lab.md", "docs/guides/load-balancers.md"];
 
 macro_rules! pages {
     ($($name:ident: $path:literal => $run:expr,)*) => {
@@ -46,6 +47,7 @@ pages! {
     paths: "docs/guides/paths.md" => in_lab,
     podman: "docs/guides/podman.md" => with_podman,
     pools_and_networks: "docs/guides/pools-and-networks.md" => in_lab,
+    racks: "docs/guides/racks.md" => in_lab,
     service_mesh: "docs/guides/service-mesh.md" => in_lab,
     three_docker_hosts: "docs/guides/three-docker-hosts.md" => with_docker,
     health: "docs/operations/health.md" => in_lab,

@@ -287,7 +287,7 @@ fn with_status(kind: &str, name: &str, conditions: &[StatusCondition]) -> Value 
     json!({"apiVersion": "tartan.dev/v1alpha1", "kind": kind, "metadata": {"name": name}, "status": status})
 }
 
-pub(super) fn event(metadata: Value, about: &Value, reason: &str, message: &str) -> Value {
+fn event(metadata: Value, about: &Value, reason: &str, message: &str) -> Value {
     let time = time_of(Instant::now());
     json!({
         "apiVersion": "v1",
@@ -302,6 +302,13 @@ pub(super) fn event(metadata: Value, about: &Value, reason: &str, message: &str)
         "lastTimestamp": time,
         "count": 1,
     })
+}
+
+/// Returns the Event that says why a Service gets no LoadBalancer address.
+pub(super) fn no_load_balancer_address((namespace, name): (&str, &str), uid: &str, problem: &str) -> Value {
+    let about =
+        json!({"apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": uid});
+    event(json!({"generateName": format!("{name}.")}), &about, "NoLoadBalancerAddress", problem)
 }
 
 #[cfg(test)]

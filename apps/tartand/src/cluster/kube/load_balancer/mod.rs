@@ -175,13 +175,7 @@ impl Assigner {
     fn post_event(&self, service: &Service, problem: &str) {
         let (namespace, name) = service.name();
         warn!("Service {namespace}/{name} gets no LoadBalancer address: {problem}");
-        let about = json!({"apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": service.uid()});
-        let event = notices::event(
-            json!({"generateName": format!("{name}.")}),
-            &about,
-            "NoLoadBalancerAddress",
-            problem,
-        );
+        let event = notices::no_load_balancer_address((namespace, name), service.uid(), problem);
         if let Err(error) = self.client.create(&resources::events(namespace), &event) {
             warn!("cannot create an Event for Service {namespace}/{name}: {}", error_chain(&error));
         }

@@ -134,14 +134,23 @@ pub(crate) fn select_path(
         };
         why_misdirected(world, peer, path).or_else(unencrypted).or_else(no_relay).or_else(lost)
     };
-    let selection = tartan_paths::choose(own, peer, &paths, family, against);
+    let mut selection = tartan_paths::choose(own, peer, &paths, family, against);
     // Without a tunnel to fall back to, packets go to the routers, which have learned the pods' routes. Probes show if they have.
     let needs_routers =
         selection.selected.is_none() && network.bgp.is_some() && paths.contains(&Path::Direct);
     let routed = needs_routers.then(|| tartan_paths::through_routers(own, peer, family)).flatten();
-    match routed.filter(|path| matches!(against(path), None | Some(Reason::Fault { .. }))) {
-        Some(path) => PathSelection { selected: Some(path), retried: Vec::new(), rejected: Vec::new() },
-        None => selection,
+    let Some(routed) = routed else { return selection };
+    match against(&routed) {
+        None | Some(Reason::Fault { .. }) => {
+            PathSelection { selected: Some(routed), retried: Vec::new(), rejected: Vec::new() }
+        }
+        // The peer's subnet is not what rules the path out.
+        Some(reason) => {
+            if let Some(direct) = selection.rejected.iter_mut().find(|it| it.path == Path::Direct) {
+                direct.reason = reason;
+            }
+            selection
+        }
     }
 }
 

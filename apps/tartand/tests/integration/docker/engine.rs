@@ -123,9 +123,11 @@ impl FakeDocker {
     /// Reports an event about a container or a network.
     pub(crate) fn report_about(&self, kind: &str, action: &str) {
         let event = json!({"Type": kind, "Action": action}).to_string();
-        for stream in &mut self.shared.state().followers {
-            write!(stream, "{:x}\r\n{event}\r\n", event.len()).unwrap();
-        }
+        // An agent that has stopped or reconnected may have closed its previous stream by now.
+        self.shared
+            .state()
+            .followers
+            .retain_mut(|stream| write!(stream, "{:x}\r\n{event}\r\n", event.len()).is_ok());
     }
 
     /// Ends the events, as a daemon that was killed, and starts another daemon.

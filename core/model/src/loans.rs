@@ -32,7 +32,7 @@ pub struct LoanRequest {
     pub id: u64,
     /// The requested address.
     pub address: IpAddr,
-    /// What the address is for.
+    /// The intended use of the address.
     pub purpose: LoanPurpose,
 }
 

@@ -28,7 +28,7 @@ const AS_BASE: u32 = 65100;
 /// The racks of a new lab.
 #[derive(Debug, Clone, Copy)]
 pub struct Racks {
-    /// What their routers run.
+    /// The BGP software of the rack routers.
     pub software: Software,
     /// How their nodes are divided into autonomous systems.
     pub design: RackDesign,

@@ -46,7 +46,8 @@ pub(super) fn check(agent: &Agent, objects: &[Object]) -> Result<()> {
     Err(Usage(message).into())
 }
 
-/// Describes a setting that earlier releases lack. `is_shared` tells whether a range overlaps nodes' subnets or other pools.
+/// Returns the name of a setting in this object that earlier releases do not support.
+/// `is_shared` returns true if a range overlaps a node's subnet or another pool.
 fn new_setting(object: &Object, is_shared: &dyn Fn(Cidr) -> bool) -> Option<&'static str> {
     match object {
         Object::IpPool(pool) if is_small(&pool.spec) => Some("IPPools or blocks of this size"),

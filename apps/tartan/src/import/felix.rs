@@ -1,4 +1,4 @@
-//! What becomes of Felix's settings.
+//! Converts Felix settings to ClusterNetwork settings.
 
 use serde_json::{Map, Value, json};
 use tartan_objects::calico;

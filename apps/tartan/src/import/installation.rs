@@ -1,4 +1,4 @@
-//! What becomes of the Installation of Calico's operator.
+//! Converts the settings of the Calico operator's Installation object.
 
 use serde_json::{Map, Value, json};
 use tartan_objects::calico::IpPoolSpec;

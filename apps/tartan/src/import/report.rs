@@ -1,4 +1,4 @@
-//! The report of an import: what becomes of each setting, and which ports to open.
+//! The report of an import: the outcome for each setting, and the ports to open.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 /// Longer values are cut off in the report.
 const MAX_VALUE: usize = 80;
 
-/// What becomes of a setting. The report lists them in this order, so that the last lines matter most.
+/// The outcome of importing a setting. The report uses this order, so that the most important lines come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fate {
     Kept,

@@ -35,7 +35,7 @@ pub(super) fn announced(world: &World) -> Vec<Cidr> {
     }
     let mut whole: Vec<Cidr> = Vec::new();
     if let Some(spec) = world.objects.bgp_configuration(GLOBAL) {
-        // A range of one address is that of one Service, whose traffic policy decides which nodes announce it.
+        // A single address belongs to one Service, so that Service's traffic policy decides which nodes announce it.
         let is_aggregate = |range: &Cidr| {
             spec.service_load_balancer_aggregation.is_enabled()
                 && (range.size() > 1 || !world.workloads.reports_own_pods())

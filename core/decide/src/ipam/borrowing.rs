@@ -75,7 +75,7 @@ fn lending_blocks<'a>(world: &'a World, network: &'a Network) -> impl Iterator<I
     })
 }
 
-/// Returns an address to ask for, and its lender. It is free as far as this node knows; the lender has the last word.
+/// Returns an address to request, and its lender. The address appears to be free, but the lender can still refuse it.
 fn choose(world: &World, network: &Network, (purpose, candidates): &Want) -> Option<(IpAddr, NodeId)> {
     if let Candidates::Address(address) = candidates {
         let (block, lender) = lender_of(world, network, *address)?;

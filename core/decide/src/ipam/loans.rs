@@ -30,16 +30,16 @@ pub(crate) struct PendingLoan {
 /// A network's address family.
 pub(crate) type NetworkFamily = (NetworkName, Family);
 
-/// What this node and its peers borrow and lend.
+/// The address loans of this node and its peers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Loans {
     /// The ID of the last request, or `None` if the store does not support loans. It starts at a random value.
     last_id: Option<u64>,
     /// The peers that lend addresses.
     lenders: BTreeSet<NodeId>,
-    /// What peers have published, unless that is empty.
+    /// The published loan state of each peer. Empty states are omitted.
     of_peers: BTreeMap<NodeId, AddressLoans>,
-    /// What this node publishes.
+    /// The loan state that this node publishes.
     own: AddressLoans,
     pub(crate) pending: BTreeMap<IpAddr, PendingLoan>,
     /// Addresses that their owners have refused since this node last had no request.

@@ -72,7 +72,7 @@ pub struct Allocations {
     borrowed: BTreeSet<Loan>,
     /// How many times in a row another node claimed a block first.
     lost_claims: BTreeMap<NetworkName, u32>,
-    /// The loans of routed networks. `lent` and `borrowed` are those of a mesh's segment.
+    /// Address loans in routed BGP networks. The fields `lent` and `borrowed` apply only to a mesh's layer 2 segment.
     pub(crate) loans: Loans,
 }
 

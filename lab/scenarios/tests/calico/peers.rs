@@ -11,7 +11,7 @@ fn route(lab: &Lab, prefix: &str) -> String {
 #[test]
 fn a_distant_peer_is_reached_through_its_gateway() {
     let lab = up("--nodes 1 --pods 1");
-    // The peer is reached by another gateway than that of the default route.
+    // The peer's gateway differs from the default gateway.
     shell(&lab, "wire", "ip address add 172.30.255.253/16 dev wire");
     put(
         &lab,

@@ -14,7 +14,7 @@ fn racks(options: &str) -> Lab {
     let lab = up(&format!("--racks 2 --nodes 4 --pods 1 --family dual {options}"));
     assert_reports_are_good(&lab, &NODES);
     for (pod, other) in lab.addresses("default/p1").into_iter().zip(lab.addresses("default/p2")) {
-        // On the spine, the outermost addresses are those of the pods.
+        // Without encapsulation, the pods' addresses are visible on the spine link.
         let capture =
             Capture::start(&lab.netns_name("tor1"), &[&format!("src {pod} and dst {other} and tcp port 80")]);
         assert_eq!(caller(&lab, "default_p1", other), Some(pod.to_string()));

@@ -27,6 +27,17 @@ fn both_families_are_cached_in_every_preset() {
 }
 
 #[test]
+fn flows_return_to_the_cache_after_an_invalidation() {
+    let bed = Testbed::new(FLANNEL);
+    std::thread::scope(|scope| {
+        let traffic = scope.spawn(|| (0..2).for_each(|_| assert_pods_are_cached(&bed)));
+        while !traffic.is_finished() {
+            bed.n1.run("ip route add blackhole 198.51.100.1; sleep 0.02; ip route del blackhole 198.51.100.1; sleep 0.02");
+        }
+    });
+}
+
+#[test]
 fn both_families_are_cached_on_an_ipv6_underlay() {
     assert_pods_are_cached(&Testbed::new("--preset canal --underlay ipv6"));
 }

@@ -84,9 +84,11 @@ impl Pair {
     /// Sends `count` messages in each direction, in turns.
     #[track_caller]
     pub(crate) fn exchange(&self, count: usize, size: usize) {
+        let is_datagram = self.client.r#type().unwrap() == Type::DGRAM;
         for number in 0..count {
-            // Datagrams move to the cache only in a pause.
-            if number < 8 {
+            // Datagrams move to the cache only in a pause (`PAUSE_NS` in replay.h). They need one again after each invalidation,
+            // which a neighbor's change of state can cause at any time.
+            if is_datagram {
                 thread::sleep(Duration::from_micros(300));
             }
             let sent = pattern(size, number);

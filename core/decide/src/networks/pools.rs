@@ -171,8 +171,8 @@ pub(crate) fn warnings(world: &World) -> Vec<Condition> {
             world.networks.iter().flat_map(Network::ranges).chain(nodes).any(|used| used.overlaps(&range))
         };
         let clash = pool.spec.load_balancer_range().filter(|range| !pool.spec.disabled && is_used(*range));
-        let clash =
-            clash.map(|_| "Services may get addresses of pods or of this node; choose another range".into());
+        let clash = clash
+            .map(|_| "its range contains addresses of pods or of this node; choose another range".into());
         let invalid = pool
             .hazard()
             .or(clash)

@@ -132,4 +132,12 @@ fn services_get_addresses_that_routers_learn() {
     );
     assert_eq!(reached(&cluster, "heir"), first);
     assert_eq!(addresses(&cluster, "foreign"), [] as [IpAddr; 0]);
+
+    // A pool in the nodes' subnet begins with their addresses.
+    let near = json!({"cidr": "172.30.0.0/28", "allowedUses": ["LoadBalancer"], "assignmentMode": "Manual"});
+    cluster.apply(&calico("IPPool", "near", &near).to_string()).unwrap();
+    add_service(&cluster, "near", &json!({"projectcalico.org/ipv4pools": "[\"near\"]"}), &[]);
+    wait_until("near has addresses", PATIENCE, || addresses(&cluster, "near").len() == 2);
+    let after_nodes = IpAddr::from([172, 30, 0, u8::try_from(cluster.all_nodes().len()).unwrap() + 1]);
+    assert!(addresses(&cluster, "near").contains(&after_nodes), "{:?}", addresses(&cluster, "near"));
 }

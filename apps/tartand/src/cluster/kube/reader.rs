@@ -373,6 +373,7 @@ impl Reader {
                 if self.is_synced && name == self.name {
                     updates.retain(|update| !matches!(update, Update::Block(..)));
                 }
+                updates.iter().for_each(|update| self.load_balancers.take_update(update));
                 self.update(updates);
             }
             StateOutcome::Former => {}
@@ -464,6 +465,7 @@ impl Reader {
 
     fn take_flannel(&mut self, name: &str, node: Option<KubeNode>) {
         let updates = self.nodes.take_flannel(name, node.as_ref().map(flannel::peers).unwrap_or_default());
+        updates.iter().for_each(|update| self.load_balancers.take_update(update));
         self.update(updates);
         self.note_flannel();
     }

@@ -1,12 +1,14 @@
-//! Collects what the watches report about pools and Services, and passes it to the [`Assigner`](super::Assigner).
+//! Collects what the watches report about pools, nodes and Services, and passes it to the [`Assigner`](super::Assigner).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
 use tartan_decide::Update;
-use tartan_model::Cidr;
+use tartan_model::{Cidr, NodeId};
 use tartan_objects::calico::{GLOBAL, ReservedRange};
 use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
 use tracing::error;
@@ -24,6 +26,9 @@ pub(crate) struct Feed {
     sent: Option<(Settings, usize)>,
     /// The names of the Services of type LoadBalancer.
     services: BTreeSet<String>,
+    node_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// True if nodes or pools have changed since the nodes' addresses in `settings` were selected.
+    are_node_addresses_stale: bool,
     changes: Option<Sender<Change>>,
 }
 
@@ -32,6 +37,7 @@ impl Feed {
         match update {
             Update::Object(key, object) => {
                 let name = key.name.name.to_string();
+                self.are_node_addresses_stale |= key.kind == ObjectKind::IpPool;
                 match (key.kind, object.as_deref()) {
                     (_, Some(Object::IpPool(pool))) => {
                         drop(self.settings.pools.insert(name, pool.spec.clone()))
@@ -49,6 +55,14 @@ impl Feed {
                 if name.name.as_str() == GLOBAL =>
             {
                 self.settings.only_on_request = matches!(object.as_deref(), Some(PolicyObject::KubeControllersConfiguration(it)) if it.spec.assigns_only_on_request);
+            }
+            Update::Node(id, node) => {
+                let addresses: Vec<IpAddr> = node.iter().flat_map(|node| node.all_addresses()).collect();
+                let old = match node {
+                    Some(_) => self.node_addresses.insert(*id, addresses.clone()),
+                    None => self.node_addresses.remove(id),
+                };
+                self.are_node_addresses_stale |= old != Some(addresses);
             }
             Update::Namespace(..) if self.settings.selects_namespaces() => self.send(Change::Services),
             _ => {}
@@ -72,6 +86,10 @@ impl Feed {
     /// Passes changed settings on. Call it only after the initial sync, because incomplete settings could assign a reserved
     /// address. The first time that a pool exists, returns a function that starts the thread.
     pub(crate) fn flush(&mut self, node: &str, nodes: usize, connection: &Arc<Connection>) -> Option<Follow> {
+        if mem::take(&mut self.are_node_addresses_stale) {
+            let all = self.node_addresses.values().flatten().copied();
+            self.settings.node_addresses = all.filter(|address| self.settings.contains(*address)).collect();
+        }
         let start = (self.changes.is_none() && self.settings.has_pools()).then(|| -> Follow {
             let (changes, received) = channel();
             self.changes = Some(changes);

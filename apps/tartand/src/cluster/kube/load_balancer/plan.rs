@@ -26,6 +26,8 @@ pub(super) struct Settings {
     pub(super) reserved: BTreeMap<String, Vec<Cidr>>,
     /// The pools of each ClusterNetwork.
     pub(super) networks: BTreeMap<String, Vec<Cidr>>,
+    /// The addresses of nodes that lie in a pool for load balancers.
+    pub(super) node_addresses: BTreeSet<IpAddr>,
     /// True if a Service needs the class or one of the annotations.
     pub(super) only_on_request: bool,
 }
@@ -71,6 +73,11 @@ impl Settings {
         self.ranges().next().is_some()
     }
 
+    /// Returns true if an address is in a pool for load balancers.
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.ranges().any(|(_, range, _)| range.contains(address))
+    }
+
     /// Returns true if [`plan`] needs the labels of namespaces.
     pub(super) fn selects_namespaces(&self) -> bool {
         self.ranges().any(|(_, _, spec)| spec.namespace_selector.is_some())
@@ -84,10 +91,11 @@ impl Settings {
         self.ranges().filter(move |(_, range, spec)| range.family() == family && !spec.disabled)
     }
 
-    /// Returns the ranges in which pods have addresses.
-    fn pod_ranges(&self) -> impl Iterator<Item = Cidr> {
+    /// Returns the addresses of pods and nodes. A Service with one of them would take over their traffic.
+    fn occupied(&self) -> impl Iterator<Item = Cidr> {
         let pools = self.pools.values().filter(|spec| spec.is_for_pods() && !spec.disabled);
-        pools.filter_map(|spec| spec.cidr).chain(self.networks.values().flatten().copied())
+        let of_pods = pools.filter_map(|spec| spec.cidr).chain(self.networks.values().flatten().copied());
+        of_pods.chain(self.node_addresses.iter().copied().map(Cidr::host))
     }
 
     /// Returns true if the addresses of a Service come from the IPPools.
@@ -95,9 +103,7 @@ impl Settings {
         let mut keys = POOLS.map(|(_, key)| key).into_iter().chain([ADDRESSES]);
         let asks = keys.any(|key| service.annotation(key).is_some());
         // Another controller, such as a cloud provider's, has been faster.
-        let is_foreign = |ingress: Option<IpAddr>| {
-            ingress.is_none_or(|it| !self.ranges().any(|(_, range, _)| range.contains(it)))
-        };
+        let is_foreign = |ingress: Option<IpAddr>| ingress.is_none_or(|it| !self.contains(it));
         service.is_load_balancer()
             && match service.class() {
                 Some(class) => class == CLASS,
@@ -154,10 +160,10 @@ impl Settings {
             if !self.enabled(family).any(|(_, range, _)| range.contains(address)) {
                 return Err(Problem::NotInPool(address));
             }
-            let is_used = used.contains(&address) || self.pod_ranges().any(|range| range.contains(address));
+            let is_used = used.contains(&address) || self.occupied().any(|range| range.contains(address));
             return if is_used { Err(Problem::InUse(address)) } else { Ok(address) };
         }
-        let excluded = Cidr::aggregate(self.reserved.values().flatten().copied().chain(self.pod_ranges()));
+        let excluded = Cidr::aggregate(self.reserved.values().flatten().copied().chain(self.occupied()));
         let ranges = self.candidates(request, family, labels)?;
         ranges
             .into_iter()
@@ -363,6 +369,17 @@ mod tests {
             planned(&Settings { only_on_request: true, ..two_families() }, &services),
             ["c 198.51.100.2"]
         );
+    }
+
+    #[test]
+    fn addresses_of_nodes_and_pods_are_not_assigned() {
+        let settings = Settings {
+            node_addresses: BTreeSet::from(["198.51.100.1".parse().unwrap()]),
+            networks: BTreeMap::from([("default".to_owned(), vec!["198.51.100.2/32".parse().unwrap()])]),
+            ..two_families()
+        };
+        let asks = service("b", &json!({ADDRESSES: "[\"198.51.100.1\"]"}), &json!({}), &[]);
+        assert_eq!(planned(&settings, &[plain("a", &[]), asks]), ["a 198.51.100.3", "b InUse(198.51.100.1)"]);
     }
 
     #[test]

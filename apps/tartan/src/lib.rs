@@ -20,6 +20,7 @@ mod items;
 mod kinds;
 mod kubectl;
 mod kubernetes;
+mod kubernetes_node;
 mod lab;
 mod managers;
 mod manifest;

@@ -12,7 +12,7 @@ use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, O
 
 use crate::ask::SERVICE;
 use crate::items::{self, Part};
-use crate::{kinds, workload};
+use crate::{kinds, kubernetes_node, workload};
 
 /// How deep lists may be within lists.
 const MAX_DEPTH: u8 = 8;
@@ -26,7 +26,7 @@ pub(crate) struct Reading {
     pub(crate) strict: bool,
     /// The text is one of a folder's, where files without any object are usual, too (Kustomize, Helm).
     pub(crate) in_folder: bool,
-    /// Workloads stand for a pod, and pods on their node's network are left out.
+    /// Workloads stand for a pod, pods on their node's network are left out, and Kubernetes' Nodes are read.
     pub(crate) as_pods: bool,
     /// Everything is also kept as it is written, whoever it is for. It need not be an object.
     pub(crate) keeps_documents: bool,
@@ -180,6 +180,16 @@ impl Manifest {
             return Ok(());
         }
         let version = head.api_version.as_deref();
+        if how.as_pods && (version, kind) == (Some("v1"), "Node") {
+            match kubernetes_node::read(&part.text) {
+                Ok(node) => {
+                    self.objects.push(Object::Node(node).from_source(Some(Source::new(file, first))));
+                    return Ok(());
+                }
+                // The Node is skipped below.
+                Err(error) => self.warnings.push(located(file, part, &error)),
+            }
+        }
         if let Some(meant) = head.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() {
             return Err(format!(
                 "{file}:{first}: there is no kind {} in {}; did you mean {meant} of {}?",

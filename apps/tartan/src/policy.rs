@@ -159,8 +159,9 @@ pub(crate) fn test(
         Judge::Agent(agent()?)
     } else {
         let objects = files::read_offline(&objects.files)?;
-        expected.iter().for_each(|list| expected::warn_of_unknown_nodes(list, &objects));
-        Judge::Site(Box::new(OfflineCluster::new(&objects)))
+        let site = OfflineCluster::new(&objects);
+        expected.iter().for_each(|list| expected::warn_of_unknown_nodes(list, &objects, &site));
+        Judge::Site(Box::new(site))
     };
     for list in expected {
         let found = list.iter().map(|one| one.compare(|asked| judge.ask(asked)));

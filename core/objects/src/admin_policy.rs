@@ -12,7 +12,7 @@ use crate::meta::nullable;
 use crate::policy::{PolicyPort, Ports, Protocol};
 use crate::written::unless_empty;
 
-const PORTS: &str = "a port must have exactly one of portNumber, portRange or namedPort";
+const PORTS: &str = "a port must have exactly one of portNumber, portRange or namedPort, and a range must not start after its end";
 
 kind!(AdminNetworkPolicyKind { AdminNetworkPolicy });
 kind!(BaselineAdminNetworkPolicyKind { BaselineAdminNetworkPolicy });

@@ -18,8 +18,9 @@ pub(crate) const MAX_PRIORITY: u16 = 1000;
 /// What rules may name.
 const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks or nodes; rules by DNS \
      name (domainNames) are not supported yet";
-const PROTOCOLS: &str =
-    "a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort";
+const PROTOCOLS: &str = "a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort, and a range must not \
+     start after its end";
+const NO_PEERS: &str = "a rule needs at least one peer; to match all pods, write {namespaces: {}}";
 
 kind!(ClusterNetworkPolicyKind { ClusterNetworkPolicy });
 
@@ -422,7 +423,9 @@ impl ClusterPolicySpec {
         let lists = [("ingress", &self.ingress), ("egress", &self.egress)];
         lists.into_iter().find_map(|(key, rules)| {
             let mistake = |(at, rule): (usize, &ClusterRule)| {
-                let reason = if rule.peers.is_empty() || rule.peers.contains(&ClusterPeer::Unknown) {
+                let reason = if rule.peers.is_empty() {
+                    NO_PEERS
+                } else if rule.peers.contains(&ClusterPeer::Unknown) {
                     PEERS
                 } else if rule.protocols.contains(&ClusterProtocol::Unknown) {
                     protocols

@@ -10,7 +10,7 @@ use crate::explain::{Flow, Step};
 use crate::form::{PeerMatch, PortSet, Ports, Rule, Traffic};
 use crate::occupant::Occupant;
 use crate::rule_matcher::RuleMatcher;
-use crate::selector_words::{conjuncts, describe, label_name, with_value};
+use crate::selector_words::{conjuncts, describe, describe_nodes_or_backends, label_name, with_value};
 use crate::{Labels, Selector};
 
 /// Maximum number of alternatives that a message lists.
@@ -87,9 +87,13 @@ impl Mismatch {
             });
         }
         let facts = Vec::from_iter(facts).join(", ");
+        let may_select_pods = |selector: &Selector| describe_nodes_or_backends(selector).is_none();
         let found = match &end.pod {
             Some((pod, _)) if facts.is_empty() => format!("this is pod {}", pod.full_name()),
             Some((pod, _)) => format!("pod {} has {facts}", pod.full_name().trim_start_matches("default/")),
+            None if !alternatives.iter().filter_map(|it| it.selector.as_ref()).all(may_select_pods) => {
+                format!("this is {}", end.address)
+            }
             None => format!("this is {}, which is not a pod", end.address),
         };
         Mismatch { wanted, found, progress: 2 }
@@ -107,6 +111,10 @@ fn unmet_condition<'a>(end: &Occupant<'_>, wanted: &'a PeerMatch) -> (String, Op
     };
     let nets = |nets: &[Cidr]| listed(&nets.iter().map(ToString::to_string).collect::<Vec<_>>());
     if let Some(selector) = wanted.selector.as_ref().filter(|selector| !holds(selector)) {
+        // A pod's labels do not explain why it is not a node or a Service's backend.
+        if let Some(condition) = describe_nodes_or_backends(selector) {
+            return (condition, Some(BTreeSet::new()));
+        }
         let mut unmet = conjuncts(selector);
         unmet.retain(|part| !holds(part));
         let labels = unmet.iter().flat_map(|part| part.labels()).collect();
@@ -126,7 +134,6 @@ fn unmet_condition<'a>(end: &Occupant<'_>, wanted: &'a PeerMatch) -> (String, Op
 fn fact(labels: &impl Labels, label: &str) -> String {
     match labels.label(label) {
         Some(value) => with_value(label, value),
-        None if label == crate::labels::BACKENDS => "no such Service".into(),
         None if label_name(label).contains(' ') => format!("no {}", label_name(label)),
         None => format!("no label {}", label_name(label)),
     }

@@ -29,8 +29,31 @@ pub(crate) fn describe(selector: &Selector) -> String {
     }
 }
 
+/// Describes a selector for nodes or for a Service's backends. Returns `None` for any other selector.
+pub(crate) fn describe_nodes_or_backends(selector: &Selector) -> Option<String> {
+    let mut parts = conjuncts(selector);
+    let (place, value) = parts.iter().copied().enumerate().find_map(|(place, part)| match part {
+        Selector::Is(label, value) | Selector::StartsWith(label, value) if label == BACKENDS => {
+            Some((place, value.as_str()))
+        }
+        _ => None,
+    })?;
+    parts.remove(place);
+    parts.retain(|part| **part != Selector::All);
+    // The value for a Service is its name, followed by a port.
+    let kind = match value.split(' ').next().unwrap_or(value) {
+        crate::labels::NODES => "a node".to_owned(),
+        service => format!("a backend of Service {service}"),
+    };
+    let labels = parts.into_iter().map(describe).collect::<Vec<_>>().join(", ");
+    Some(if labels.is_empty() { kind } else { format!("{kind} with {labels}") })
+}
+
 /// Says that a selector matches nothing, as in `app=wbe matches no pod in namespace shop`.
 pub(crate) fn matches_nothing(selector: &Selector) -> String {
+    if let Some(wanted) = describe_nodes_or_backends(selector) {
+        return format!("the rule needs {wanted}, but there is none");
+    }
     let mut parts = conjuncts(selector);
     let is_namespace = |part: &&Selector| matches!(part, Selector::Is(label, _) if label == NAMESPACE);
     let namespace = parts.iter().position(is_namespace).map(|place| describe(parts.remove(place)));

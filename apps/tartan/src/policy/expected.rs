@@ -125,15 +125,17 @@ impl Written {
     }
 }
 
-/// Warns if a policy has the peer `nodes` and a case names its server by address, because files do not say which node has it.
-pub(super) fn warn_of_unknown_nodes(cases: &[Expected], objects: &[Object]) {
+/// Warns if a policy has the peer `nodes` and a case names its server by address, but the files lack a node's addresses.
+pub(super) fn warn_of_unknown_nodes(cases: &[Expected], objects: &[Object], site: &OfflineCluster) {
     let selects_nodes = |object: &Object| matches!(object, Object::Policy(policy) if policy.cluster_policy().is_some_and(|spec| spec.selects_nodes()));
     let by_address =
         cases.iter().find(|case| matches!(case.asked.destination, tartan_api::explain::Party::Address(_)));
-    if let Some(case) = by_address.filter(|_| objects.iter().any(selects_nodes)) {
+    if let Some(case) =
+        by_address.filter(|_| objects.iter().any(selects_nodes) && !site.knows_node_addresses())
+    {
         say(format_args!(
-            "warning: {}: a policy has the peer `nodes`, and only HostEndpoints tell which addresses nodes have; if this is a \
-             node, write node:NAME:PORT, and add its labels as a Node of projectcalico.org/v3",
+            "warning: {}: a policy has the peer `nodes`, but the files do not give the addresses of all nodes; add the output of \
+             kubectl get nodes -o yaml",
             case.place
         ));
     }

@@ -159,3 +159,42 @@ fn verdicts_on_files_use_the_addresses_of_pods() {
     let unknown = test("{}", "allow");
     assert!(unknown.stderr.contains("address"), "{unknown:?}");
 }
+
+#[test]
+fn verdicts_on_files_use_the_labels_and_addresses_of_nodes() {
+    let agent = Agent::new();
+    let cluster = "
+- {apiVersion: v1, kind: Pod, metadata: {name: a}}
+- {apiVersion: v1, kind: Pod, metadata: {name: b}}
+- apiVersion: policy.networking.k8s.io/v1alpha1
+  kind: AdminNetworkPolicy
+  metadata: {name: vaults}
+  spec: {priority: 1, subject: {namespaces: {}}, egress: [{action: Deny, to: [{nodes: {matchLabels: {role: vault}}}]}]}
+";
+    let nodes = "
+- apiVersion: v1
+  kind: Node
+  metadata: {name: n1, labels: {role: vault}}
+  status: {addresses: [{type: Hostname, address: n1}, {type: InternalIP, address: 172.30.0.1}, {type: InternalIP, address: 'fd00:30::1'}]}
+- {apiVersion: v1, kind: Node, metadata: {name: n2}, status: {addresses: [{type: InternalIP, address: 172.30.0.2}]}}
+- {apiVersion: v1, kind: Node, metadata: {name: n3, labels: {role: vault}},
+   status: {addresses: [{type: ExternalIP, address: 198.51.100.3}, {type: InternalIP, address: 172.30.0.3}]}}
+- {apiVersion: projectcalico.org/v3, kind: Node, metadata: {name: n1}, spec: {addresses: [{address: 172.31.0.1/16}]}}
+";
+    let cases =
+        "[{from: a, to: '172.30.0.1:22', verdict: deny}, {from: a, to: '[fd00:30::1]:22', verdict: deny},
+        {from: a, to: '172.31.0.1:22', verdict: deny}, {from: a, to: 'node:n1:22', verdict: deny},
+        {from: a, to: '172.30.0.2:22', verdict: allow}, {from: a, to: '198.51.100.3:22', verdict: allow},
+        {from: a, to: 'b:80', verdict: allow}]";
+    let test = |objects: &str, cases: &str| {
+        agent.write("all.yaml", objects);
+        reading(&format!("policy test -f {} -", agent.path("all.yaml").display()), cases)
+    };
+    let known = test(&format!("{cluster}{nodes}"), cases);
+    assert!(known.code == 0 && !known.stderr.contains("warning"), "{known:?}");
+    let without_address = "- {apiVersion: v1, kind: Node, metadata: {name: n4}}";
+    for objects in [cluster.to_owned(), format!("{cluster}{nodes}{without_address}")] {
+        let unknown = test(&objects, "[{from: a, to: '172.30.0.4:22', verdict: allow}]");
+        assert!(unknown.stderr.contains("kubectl get nodes"), "{unknown:?}");
+    }
+}

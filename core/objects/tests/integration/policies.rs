@@ -140,9 +140,11 @@ fn cluster_policies_in_files_say_only_what_is_known() {
     let peer = spec("action: Accept, from: [{nodes: {}}]");
     let ranges = spec("action: Accept, from: [{networks: [10.0.0.0/8]}]");
     let protocol = spec("action: Accept, from: [{namespaces: {}}], protocols: [{tcp: {}}]");
+    let nobody = spec("action: Accept, from: []");
     assert_refused(
         kind,
         &[
+            (nobody.as_str(), "8:12: ingress[0]: a rule needs at least one peer"),
             (
                 peer.as_str(),
                 "8:12: ingress[0]: a peer must have exactly one of namespaces, pods or (in egress rules)",

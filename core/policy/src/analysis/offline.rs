@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Party as PartyRef, Place, RuleName};
 use tartan_model::{Cidr, Family, Name, PolicyName};
-use tartan_objects::calico::{HostEndpointSpec, HostInterface};
+use tartan_objects::calico::{CalicoNode, HostEndpointSpec, HostInterface};
 use tartan_objects::core_v1::{self as written, Pod, PodObject};
 use tartan_objects::endpoint::{automatic_host_labels, built_in_node_labels, selectable};
 use tartan_objects::istio::has_proxy;
@@ -75,11 +75,16 @@ impl OfflineCluster {
         for object in objects {
             match object {
                 Object::Pod(pod) => drop(pods.insert(pod.metadata.full_name(), pod)),
-                Object::Node(node) => nodes.add_node(node.metadata.name.as_str(), &node.metadata.labels),
                 Object::Policy(policy) => nodes.add_policy_object(policy),
                 _ => {}
             }
             site.add_object(object);
+        }
+        // Nodes come after HostEndpoints, because `node:NAME` means the first address of a node.
+        for object in objects {
+            if let Object::Node(node) = object {
+                nodes.add_node(node);
+            }
         }
         let mut numbers = 1..;
         for (name, pod) in pods {
@@ -162,9 +167,9 @@ impl OfflineCluster {
             address.is_ipv4() == client.is_ipv4()
                 && self.may_be_pod(*address)
                 && self.book.engine().endpoints_at(*address).next().is_none()
+                && !self.parties.iter().any(|party| party.node.is_some() && party.addresses.contains(address))
         });
         let samples: Vec<IpAddr> = samples.collect();
-        let is_synthetic = |address: &IpAddr| synthetic_pools().iter().any(|pool| pool.contains(*address));
         [client, server].into_iter().filter(|end| is_synthetic(end) && !samples.is_empty()).find_map(
             |unknown| {
                 let pod = self
@@ -186,6 +191,12 @@ impl OfflineCluster {
                 samples.iter().any(changes_verdict).then_some(pod.name.as_str())
             },
         )
+    }
+
+    /// Returns true if the manifests describe nodes, and give addresses for each of them.
+    pub fn knows_node_addresses(&self) -> bool {
+        let mut nodes = self.parties.iter().filter(|party| party.node.is_some()).peekable();
+        nodes.peek().is_some() && !nodes.flat_map(|node| &node.addresses).any(is_synthetic)
     }
 
     /// Returns true if a pod could have an address. If the manifests name no pools, any private address is possible.
@@ -325,11 +336,17 @@ impl OfflineCluster {
 }
 
 impl<'a> Nodes<'a> {
-    fn add_node(&mut self, node: &'a str, labels: &'a Labels) {
-        let mut all = selectable(&built_in_node_labels(node));
-        all.extend(labels.clone());
-        self.labels.insert(node, all);
-        self.addresses.entry(node).or_default();
+    /// Adds a Node. An export can contain both Kubernetes' and Calico's Node for one machine.
+    fn add_node(&mut self, node: &'a CalicoNode) {
+        let name = node.metadata.name.as_str();
+        let labels = self.labels.entry(name).or_insert_with(|| selectable(&built_in_node_labels(name)));
+        labels.extend(node.metadata.labels.clone());
+        let own = self.addresses.entry(name).or_default();
+        for address in &node.spec.addresses.0 {
+            if !own.contains(address) {
+                own.push(*address);
+            }
+        }
     }
 
     fn add_policy_object(&mut self, object: &'a PolicyObject) {
@@ -393,6 +410,10 @@ fn has_service_mesh(objects: &[Object]) -> bool {
 fn synthetic_pools() -> Vec<Cidr> {
     let first = synthetic_addresses(Some(0)).into_iter();
     first.zip([4, 64]).filter_map(|(first, length)| Cidr::containing(first, length)).collect()
+}
+
+fn is_synthetic(address: &IpAddr) -> bool {
+    synthetic_pools().iter().any(|pool| pool.contains(*address))
 }
 
 /// Returns the synthetic IPv4 and IPv6 addresses with this index.

@@ -89,21 +89,55 @@ fn policies_of_late_kinds_hold_on_kubernetes_1_20() {
     on_1_20("policies", &RANGES, judge_by_late_kinds);
 }
 
-/// The definition of Istio before 1.22, as far as an API server needs it.
-fn istios() -> Value {
+/// Returns a minimal definition of another project's kind of policy.
+fn foreign_definition(api_version: &str, kind: &str, scope: &str) -> Value {
+    let (group, version) = api_version.split_once('/').unwrap();
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-    let version = json!({
-        "name": "v1beta1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema},
-    });
-    let names = json!({"kind": "AuthorizationPolicy", "plural": "authorizationpolicies"});
+    let version =
+        json!({"name": version, "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
+    let plural = kind.to_lowercase().replace("policy", "policies");
+    // The API server requires this annotation in groups below `k8s.io`.
+    let annotations = json!({"api-approved.kubernetes.io": "unapproved, only for tests"});
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
-        "metadata": {"name": "authorizationpolicies.security.istio.io"},
-        "spec": {
-            "group": "security.istio.io", "scope": "Namespaced", "names": names, "versions": [version],
-        },
+        "metadata": {"name": format!("{plural}.{group}"), "annotations": annotations},
+        "spec": {"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": [version]},
     })
+}
+
+#[test]
+fn admin_policies_select_pods_and_nodes() {
+    const VERSION: &str = "policy.networking.k8s.io/v1alpha1";
+    const KINDS: [&str; 2] = ["AdminNetworkPolicy", "BaselineAdminNetworkPolicy"];
+    on_newest("admin", &RANGES, &[], |agents| {
+        agents.write(&KINDS.map(|kind| foreign_definition(VERSION, kind, "Cluster"))).unwrap();
+        let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+        agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
+        agents.add_pod("n2", "foe", &[]).unwrap();
+        wait_until_full(agents);
+        let write = |kind: &str, mut spec: Value| {
+            spec["subject"] = json!({"namespaces": {}});
+            let object =
+                json!({"apiVersion": VERSION, "kind": kind, "metadata": {"name": "default"}, "spec": spec});
+            wait_until("the kind is served", CATCH_UP, || {
+                agents.write(std::slice::from_ref(&object)).is_ok()
+            });
+        };
+        let verdicts = || ["friend", "foe"].map(|pod| connects(agents, pod, web));
+        write(KINDS[1], json!({"ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}]}));
+        wait_until("the baseline denies both pods", LATE, || verdicts() == [false, false]);
+
+        let friend = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "friend"}}});
+        let ingress = json!([{"action": "Allow", "from": [{"pods": friend}]}]);
+        let egress = json!([{"action": "Deny", "to": [{"nodes": {"matchLabels": {"role": "vault"}}}]}]);
+        write(KINDS[0], json!({"priority": 1, "ingress": ingress, "egress": egress}));
+        wait_until("the admin policy allows one pod", LATE, || verdicts() == [true, false]);
+        let reaches_n2 = || answers(&netns(agents, "web"), [172, 30, 0, 2].into());
+        wait_until("the pod reaches the other node", CATCH_UP, reaches_n2);
+        run(&mut agents.control().kubectl(&["label", "node", "n2", "role=vault"])).unwrap();
+        wait_until("the node is selected", CATCH_UP, || !reaches_n2());
+    });
 }
 
 /// Whether a pod gets a connection to port 80 of another.
@@ -115,7 +149,10 @@ fn connects(agents: &Agents, pod: &str, to: IpAddr) -> bool {
 #[test]
 fn policies_of_istio_hold_in_a_network_with_a_mesh() {
     on_newest("istio", &RANGES, &["serviceMesh=true"], |agents| {
-        agents.write(&[istios()]).unwrap();
+        // Istio before 1.22 serves only this version.
+        agents
+            .write(&[foreign_definition("security.istio.io/v1beta1", "AuthorizationPolicy", "Namespaced")])
+            .unwrap();
         let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
         let friend = agents.add_pod("n2", "friend", &[]).unwrap().addresses[0];
         agents.add_pod("n2", "foe", &[]).unwrap();

@@ -86,6 +86,17 @@ pub enum Condition {
          another pod may get its address; recreate the pod"
     )]
     BlockTakenOver { pod: PodName, block: Cidr, owner: NodeId },
+    /// This node has borrowed addresses from nodes whose agents do not support loans.
+    #[error(
+        "the older release on {nodes} can reassign addresses that this node has borrowed ({addresses}); upgrade it"
+    )]
+    OlderLenders { addresses: Names, nodes: Names },
+    /// Older agents treat the borrowed addresses of pods as this node's own.
+    #[error(
+        "the older release on {nodes} matches pods with borrowed addresses ({addresses}) as host endpoints of this node; \
+         upgrade it"
+    )]
+    PodsMatchHosts { addresses: Names, nodes: Names },
     /// An egress policy selects a container that has extra addresses.
     #[error(
         "{pod} cannot send from its extra addresses, because an egress policy selects it and such packets would evade the \
@@ -257,6 +268,7 @@ impl Condition {
             Condition::MtuLowered { .. } => "MtuLowered",
             Condition::NoPath { reason, .. } => reason.code(),
             Condition::BlockTakenOver { .. } => "BlockTakenOver",
+            Condition::OlderLenders { .. } | Condition::PodsMatchHosts { .. } => "BorrowedAddressUnprotected",
             Condition::ExtraAddressesBlocked { .. } => "ExtraAddressesBlocked",
             Condition::AddressInUseTwice { .. } => "AddressInUseTwice",
             Condition::TooMuchPolicy { .. } | Condition::TooMuchHostPolicy { .. } => "PolicyTooLarge",
@@ -297,6 +309,8 @@ impl Condition {
             | Condition::LackingKinds { nodes: names, .. }
             | Condition::LackingServiceMesh { nodes: names }
             | Condition::LackingProtections { nodes: names }
+            | Condition::OlderLenders { addresses: names, .. }
+            | Condition::PodsMatchHosts { addresses: names, .. }
             | Condition::TakenSocket { pods: names } => names.count(),
             _ => 1,
         }
@@ -315,6 +329,8 @@ impl Condition {
                 | Condition::SmallUnderlay { .. }
                 | Condition::ReservedElsewhere { .. }
                 | Condition::BlockTakenOver { .. }
+                | Condition::OlderLenders { .. }
+                | Condition::PodsMatchHosts { .. }
                 | Condition::AddressInUseTwice { .. }
                 | Condition::ExtraAddressesBlocked { .. }
                 | Condition::IdlePolicies { .. }

@@ -3,5 +3,6 @@
 pub(crate) mod blocks;
 pub(crate) mod borrowing;
 pub(crate) mod loans;
+pub(crate) mod older_agents;
 pub(crate) mod request;
 pub(crate) mod state;

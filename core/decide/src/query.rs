@@ -22,7 +22,7 @@ pub use crate::bgp::{
 pub use crate::containers::{awaits_labels, docker_subnets, subnet_network};
 pub use crate::decide::decide;
 pub use crate::dns::{address_owner, addresses_named, lacks_name_servers, name_clients, name_servers};
-pub use crate::ipam::blocks::pool_blocks;
+pub use crate::ipam::blocks::{is_only_full, pool_blocks};
 pub use crate::ipam::request::{admits, admits_pod};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tartan_model::{InterfaceAddress, NodeId, NodeName};
 use tartan_policy::CacheInvalidation;
 
-use crate::ipam::borrowing;
+use crate::ipam::{borrowing, older_agents};
 use crate::policy::state::PolicyInputs;
 use crate::update::dirty;
 use crate::{
@@ -54,7 +54,8 @@ impl World {
     /// Ends a batch of updates: settles address loans, recompiles policies, and begins a new epoch if a verdict may have changed.
     pub fn finish_batch(&mut self) -> Effects {
         let loans = dirty(borrowing::settle(self));
-        loans.and(self.update_policy(PolicyState::finish_batch))
+        let policy = self.update_policy(PolicyState::finish_batch);
+        loans.and(policy).and(dirty(older_agents::update_warnings(self).then_some(Scope::Node)))
     }
 
     /// Sets an address aside for a container that Docker is about to add. Other pods do not get it until

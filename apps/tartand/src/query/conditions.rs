@@ -167,12 +167,17 @@ impl View<'_> {
     /// and the node then enforces objects from memory.
     pub(crate) fn unconfirmed(&self) -> Vec<String> {
         let is_mesh = self.cluster.kind() == "gossip";
-        let reasons = self.unfinished().into_iter().filter(|it| !is_mesh || it.code != "StoreUnavailable");
+        let reasons = self.unfinished_except(|condition| query::is_only_full(self.state.world(), condition));
+        let reasons = reasons.into_iter().filter(|it| !is_mesh || it.code != "StoreUnavailable");
         reasons.map(|report| report.message).collect()
     }
 
     /// What this node has not done yet of what it should.
     pub(crate) fn unfinished(&self) -> Vec<Report> {
+        self.unfinished_except(|_| false)
+    }
+
+    fn unfinished_except(&self, is_ignored: impl Fn(&Condition) -> bool) -> Vec<Report> {
         let world = self.state.world();
         let mut reasons = Vec::new();
         if let Err(error) = self.cluster.connection() {
@@ -199,7 +204,8 @@ impl View<'_> {
         }
         let of_node =
             self.state.conditions().iter().filter(|(scope, _)| !matches!(scope, Scope::Endpoint(_)));
-        let unfinished = of_node.flat_map(|(_, conditions)| conditions).filter(|it| it.is_unfinished());
+        let unfinished =
+            of_node.flat_map(|(_, conditions)| conditions).filter(|it| it.is_unfinished() && !is_ignored(it));
         reasons.extend(unfinished.map(Report::of).map(|report| self.with_uplink_setting(report)));
         reasons.extend(self.missing_rows());
         reasons.extend(self.kernel.failed_removals().map(|text| Report::new("RemovalFailed", text)));
@@ -669,6 +675,7 @@ fn is_about_objects(condition: &Condition) -> bool {
     matches!(
         condition.code(),
         "AttachmentChanged"
+            | "BorrowedAddressUnprotected"
             | "PodsOutsidePools"
             | "MtuLowered"
             | "TierMissing"

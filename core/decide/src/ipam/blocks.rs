@@ -73,6 +73,18 @@ pub(crate) fn needs_block(world: &World, network: &NetworkName, family: Family) 
     network.is_some_and(|it| !request::has_room(world, it, family, &Candidates::for_all(it, family)))
 }
 
+/// Returns true if a condition means only that this node has used up its addresses. It has a block in a pool for ordinary pods, so
+/// the network's settings are in force here.
+pub fn is_only_full(world: &World, condition: &Condition) -> bool {
+    let Condition::PoolExhausted { network, family, reason } = condition else { return false };
+    let has_block = |network: &Network| {
+        let candidates = Candidates::for_all(network, *family);
+        world.ipam.usable_blocks(network, *family).iter().any(|block| candidates.include(block))
+    };
+    matches!(reason, NoFreeBlock::Taken { .. } | NoFreeBlock::PodCidrFull(_))
+        && world.networks.get(network).is_some_and(has_block)
+}
+
 /// Returns true if this node keeps no free address for ordinary pods, but gets one when a pod needs it: as a small block, or as a
 /// loan.
 pub(crate) fn is_on_demand(world: &World, network: &Network, family: Family) -> bool {

@@ -9,6 +9,7 @@ use tartan_model::{AddressLoans, Attachment, Cidr, Family, LoanPurpose, LoanRequ
 use tartan_objects::network::Network;
 
 use crate::ipam::blocks::{self, NoFreeBlock};
+use crate::ipam::older_agents;
 use crate::ipam::request::{self, Candidates};
 use crate::maps::put;
 use crate::{Scope, World};
@@ -23,13 +24,10 @@ pub(crate) fn has_host_routes(network: &Network) -> bool {
 
 /// Returns true if this node may borrow addresses in a network.
 fn may_borrow(world: &World, network: &Network) -> bool {
-    // An older agent takes the first address of every block for its node's, and would match a pod as a host endpoint.
-    let confuses_older_agent =
-        || !world.policy.hosts().all().is_empty() && world.peers.iter().any(|peer| peer.loans.is_none());
     world.ipam.loans.is_enabled()
         && has_host_routes(network)
         && !is_strict(world, network)
-        && !confuses_older_agent()
+        && !older_agents::confuse_pods_with_hosts(world)
 }
 
 fn is_strict(world: &World, network: &Network) -> bool {

@@ -15,6 +15,7 @@ use std::net::IpAddr;
 
 use tartan_model::{AddressLoans, Cidr, Family, LoanPurpose, NetworkName, NodeId};
 
+use crate::Condition;
 use crate::maps::{assign, put};
 
 /// A request of this node that no pod has used yet.
@@ -52,6 +53,8 @@ pub(crate) struct Loans {
     pub(crate) wanted_for_node: BTreeMap<NetworkFamily, Vec<Cidr>>,
     /// The families in which this node has no room for an ordinary pod, but another node has.
     pub(crate) borrowable: BTreeSet<NetworkFamily>,
+    /// The warnings about borrowed addresses that older agents can misuse.
+    pub(crate) warnings: Vec<Condition>,
 }
 
 impl Loans {
@@ -99,6 +102,10 @@ impl Loans {
 
     pub(crate) fn of_peers(&self) -> impl Iterator<Item = (&NodeId, &AddressLoans)> {
         self.of_peers.iter()
+    }
+
+    pub(crate) fn own(&self) -> &AddressLoans {
+        &self.own
     }
 
     /// Returns the value to publish, or `None` if the node has no part in loans.

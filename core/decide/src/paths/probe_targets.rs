@@ -1,6 +1,7 @@
 //! Determines what the health prober tests. Probes run from this node's own address in each network to the peer's.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mtu, Node, Path};
 use tartan_objects::network::Network;
@@ -45,12 +46,13 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
     };
     let target = |path: &SelectedPath, device: Option<IfName>, family: Family| {
         let mut blocks = routes.blocks.iter().filter(|(block, _)| block.family() == family);
-        let (remote, source) = blocks.find_map(|(block, source)| Some((node_address_in(block)?, source)))?;
+        let (remote, block, source) =
+            blocks.find_map(|(block, source)| Some((node_address_in(block)?, block, source)))?;
         let whole = paths::mtu_to(world, &own, peer, path, network.is_segment());
         Some(ProbeTarget {
             network: network.name.clone(),
             path: path.path,
-            local: (*source)?,
+            local: source_with_same_paths(world, network, block).or(*source)?,
             remote,
             full: paths::pod_mtu(world, network).map_or(whole, |mtu| mtu.min(whole)),
             device,
@@ -69,4 +71,16 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
     let paths = [(&routes.selected, None)].into_iter().chain(retried);
     let all = paths.flat_map(|(path, device)| Family::ALL.map(|it| target(path, device.clone(), it)));
     all.flatten().collect()
+}
+
+/// Returns this node's address in a block that has the same paths as a peer's block. The reply to a probe from another pool would
+/// take that pool's path, whose faults would then be blamed on both paths.
+fn source_with_same_paths(world: &World, network: &Network, remote: &Cidr) -> Option<IpAddr> {
+    let mut own = world.ipam.served_blocks(&network.name, &world.local.id());
+    let fits = |block: &Cidr| {
+        block.family() == remote.family()
+            && !tartan_ipam::is_small(block)
+            && network.paths_to(block) == network.paths_to(remote)
+    };
+    own.find(fits).map(|block| tartan_ipam::own_address(&block))
 }

@@ -213,6 +213,22 @@ fn node_gets_blocks_only_from_eligible_pools() {
 }
 
 #[test]
+fn node_without_a_block_in_the_new_pool_is_not_merely_full() {
+    let mut world = world();
+    let is_only_full = |world: &World| {
+        let conditions = world.decide(&Scope::Network(default())).conditions;
+        query::is_only_full(world, conditions.iter().find(|it| it.code() == "PoolExhausted").unwrap())
+    };
+    apply_pool(&mut world, "old", "cidr: 10.7.0.0/28, blockSize: 28");
+    (0..13).for_each(|number| drop(add(&mut world, &format!("p{number}")).unwrap()));
+    assert!(is_only_full(&world));
+    world.apply(Update::Block(default(), cidr("10.8.0.0/28"), Some(id(2)))).unwrap();
+    apply_pool(&mut world, "new", "cidr: 10.8.0.0/28, blockSize: 28");
+    apply_pool(&mut world, "old", "cidr: 10.7.0.0/28, blockSize: 28, disabled: true");
+    assert!(!is_only_full(&world));
+}
+
+#[test]
 fn free_block_count_includes_only_claimable_blocks() {
     let counts = |world: &World| -> Vec<String> {
         let count = |it: PoolBlocks| format!("{}: {} of {}", it.pool, it.free, it.blocks);
@@ -333,6 +349,25 @@ fn path_is_selected_per_pool() {
     // Without a tunnel, the routers between the nodes have to know the block.
     let behind = [("10.7.3.0/26", vxlan), ("10.8.3.0/26", vxlan), ("10.9.3.0/26", direct)];
     assert_eq!(paths(&world, 3), (BTreeMap::from(behind.map(|(block, path)| (cidr(block), path))), 0));
+}
+
+#[test]
+fn probes_and_their_replies_take_the_same_path() {
+    let mut world = world();
+    for (range, mode) in [("10.7", "Always"), ("10.9", "Never")] {
+        apply_pool(&mut world, &range.replace('.', "-"), &format!("cidr: {range}.0.0/16, vxlanMode: {mode}"));
+        for owner in [1, 2] {
+            world
+                .apply(Update::Block(default(), cidr(&format!("{range}.{owner}.0/26")), Some(id(owner))))
+                .unwrap();
+        }
+    }
+    let decision = world.decide(&Scope::Peer(id(2)));
+    let targets = query::probe_targets(&world, &node(2, "172.30.0.2/16"), &decision);
+    let pool = |address: IpAddr| Cidr::containing(address, 16).unwrap();
+    let probed: BTreeSet<_> = targets.iter().map(|it| (it.path, pool(it.local), pool(it.remote))).collect();
+    let (tunnelled, direct) = (cidr("10.7.0.0/16"), cidr("10.9.0.0/16"));
+    assert_eq!(probed, BTreeSet::from([(Path::Vxlan, tunnelled, tunnelled), (Path::Direct, direct, direct)]));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Pods with addresses from the blocks of other nodes, and blocks of a single address.
 
+use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
 use tartan_scenarios::{Lab, policies, programs, programs_of_54023dff, wait_until};
 
@@ -41,7 +42,7 @@ fn older_agents_do_not_lend() {
     let lab = up("--store etcd --nodes 3 --pods 1 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
     lab.restart_agent_of(old.path(), "n3");
     let tenth = |node: &str| {
-        let block: tartan_model::Cidr = lab.blocks("n1", node)[0].parse().unwrap();
+        let block: Cidr = lab.blocks("n1", node)[0].parse().unwrap();
         block.nth(10).unwrap().to_string()
     };
     let (of_new, of_old) = (tenth("n1"), tenth("n3"));
@@ -64,6 +65,56 @@ fn older_agents_do_not_lend() {
     assert!(refused.code == 2 && refused.stderr.contains("the release on n3"), "{refused:?}");
     lab.full_within(SOON);
     lab.assert_full(4, &[]);
+}
+
+#[test]
+fn loans_that_an_older_agent_can_misuse_are_reported() {
+    let Some(old) = programs_of_54023dff() else { return };
+    let lab = up("--store etcd --nodes 3 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
+    let mut nodes = ["n1", "n2", "n3"];
+    nodes.sort_by_key(|node| lab.blocks("n1", node)[0].parse::<Cidr>().unwrap());
+    let [lender, borrower, third] = nodes;
+    let address = lab.blocks("n1", lender)[0].parse::<Cidr>().unwrap().nth(10).unwrap();
+    fix_address(&lab, "lent", &address.to_string());
+    lab.lab(&["pod", "add", "lent", "--node", borrower]).ok();
+    let warning = || {
+        let status = lab.status(borrower);
+        let mut conditions = status["conditions"].as_array().unwrap().iter();
+        conditions.find(|it| it["code"] == "BorrowedAddressUnprotected").map(|it| it["message"].to_string())
+    };
+    let warns_of = |node: &str, effect: &str| {
+        warning().is_some_and(|text| [node, effect, &address.to_string()].iter().all(|it| text.contains(it)))
+    };
+    assert_eq!(warning(), None);
+    lab.restart_agent_of(old.path(), lender);
+    wait_until("the borrower names the lender", SOON, || warns_of(lender, "reassign"));
+    lab.restart_agent_of(&programs(), lender);
+    wait_until("the upgrade ends the warning", SOON, || warning().is_none());
+
+    lab.restart_agent_of(old.path(), third);
+    let host = format!(
+        "{{apiVersion: projectcalico.org/v3, kind: HostEndpoint, metadata: {{name: host}},
+          spec: {{node: {borrower}, interfaceName: '*', profiles: [projectcalico-default-allow]}}}}"
+    );
+    let file = lab.file(borrower, "host.yaml");
+    std::fs::write(&file, host).unwrap();
+    lab.verb(borrower, &["apply", "-f", file.to_str().unwrap()]).ok();
+    wait_until("the borrower names the third node", SOON, || warns_of(third, "host endpoints"));
+    lab.lab(&["pod", "rm", "lent"]).ok();
+    wait_until("returning the address ends the warning", SOON, || warning().is_none());
+}
+
+#[test]
+fn a_full_pool_does_not_keep_a_policy_from_being_confirmed() {
+    let lab = up("--nodes 1 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/28\",\"blockSize\":28}]");
+    assert!(('a'..='m').all(|pod| add_pod(&lab, "n1", &pod.to_string())));
+    wait_until("the pool is full", SOON, || {
+        lab.status("n1")["conditions"].to_string().contains("PoolExhausted")
+    });
+    let passes = || caller(&lab, "default_b", lab.addresses("default/a")[0]).is_some();
+    assert!(passes());
+    put(&lab, "GlobalNetworkPolicy", "closed", "{namespaceSelector: all(), ingress: [{action: Deny}]}");
+    assert!(!passes());
 }
 
 /// The older agent cannot borrow, and must not take an address that is in use.
@@ -173,9 +224,18 @@ fn a_dead_lender_is_passed_over() {
 
 #[test]
 fn blocks_can_be_single_addresses() {
+    check_small_blocks(32, 128);
+}
+
+#[test]
+fn blocks_can_have_two_addresses() {
+    check_small_blocks(31, 127);
+}
+
+fn check_small_blocks(ipv4_size: u8, ipv6_size: u8) {
     let lab = up("--nodes 2 --pods 0 --family dual");
-    put(&lab, "IPPool", "ipv4", "{cidr: 10.9.0.0/24, blockSize: 32}");
-    put(&lab, "IPPool", "ipv6", "{cidr: 'fd00:9::/120', blockSize: 128}");
+    put(&lab, "IPPool", "ipv4", &format!("{{cidr: 10.9.0.0/24, blockSize: {ipv4_size}}}"));
+    put(&lab, "IPPool", "ipv6", &format!("{{cidr: 'fd00:9::/120', blockSize: {ipv6_size}}}"));
     policies::add_pods(&lab, &["a@n1", "b@n2", "c@n2"]);
     lab.full_within(SOON);
     lab.assert_full(3, &[]);

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use tartan_scenarios::{Capture, Lab, inside, policies, wait_until};
+use tartan_scenarios::{Capture, Lab, holds_within, inside, policies, wait_until};
 
 use crate::{SOON, caller, put, shell, up};
 
@@ -61,6 +61,11 @@ fn policies_of_administrators_are_enforced() {
         "tier: Admin, priority: 0, egress: [{action: Deny, to: [{nodes: {matchLabels: {role: vault}}}]}]";
     admin(&lab, "ClusterNetworkPolicy", "v1alpha2", egress);
     assert!(reaches_n2("default_web"));
+    for (server, found) in [("db:80", "this is pod default/db"), ("172.30.0.2:9000", "this is 172.30.0.2\n")]
+    {
+        let explained = lab.verb("n1", &["explain", "web", server]).stdout;
+        assert!(explained.contains(&format!("wants a node with role=vault; {found}")), "{explained}");
+    }
     lab.verb("n1", &["node", "label", "n2", "role=vault"]).ok();
     wait_until("the node is selected", SOON, || !reaches_n2("default_web"));
     let in_block = format!("{}:9000", lab.blocks("n1", "n2")[0].split('/').next().unwrap());
@@ -145,4 +150,22 @@ fn packets_to_unused_service_addresses_do_not_loop() {
     assert!(lab.verb("n1", &["explain", "p", "198.51.100.9:80"]).stdout.contains("serviceLoopPrevention"));
     put(&lab, "FelixConfiguration", "default", "{serviceLoopPrevention: Disabled}");
     assert!(both().iter().all(|count| *count > 1));
+}
+
+#[test]
+fn a_failed_path_of_one_pool_is_not_blamed_on_another() {
+    let lab = up("--nodes 2 --pods 0");
+    put(&lab, "IPPool", "tunnelled", "{cidr: 10.7.0.0/16, vxlanMode: Always}");
+    policies::add_pods(&lab, &["a@n1", "b@n2"]);
+    put(&lab, "IPPool", "direct", "{cidr: 10.9.0.0/16, vxlanMode: Never}");
+    put(&lab, "IPPool", "tunnelled", "{cidr: 10.7.0.0/16, vxlanMode: Always, disabled: true}");
+    policies::add_pods(&lab, &["c@n1", "d@n2"]);
+    lab.full_within(SOON);
+    lab.lab(&["fault", "add", "block-udp", "8472"]).ok();
+    let problems = || lab.status("n1")["conditions"].to_string();
+    wait_until("the tunnel's failure is reported", SOON, || problems().contains("vxlan"));
+    assert!(caller(&lab, "default_c", lab.addresses("default/d")[0]).is_some());
+    assert!(!holds_within(Duration::from_secs(3), || problems().contains("direct")), "{}", problems());
+    let explained = lab.verb("n1", &["explain", "c", "d:80"]).ok().stdout;
+    assert!(explained.starts_with("allowed: "), "{explained}");
 }

@@ -43,9 +43,10 @@ fn the_wire_sees_the_same_bytes() {
                 receive(&pair.server);
             }
             // Only the cache sends no outer UDP checksum. After an invalidation, the kernel forwards one of the frames.
-            let mut frames = tap.frames_with(b"the same").into_iter();
-            let frame = frames.rfind(|frame| (frame[40..42] == [0, 0]) == (setting == "auto"));
-            let mut frame = frame.expect("a frame that took the expected path");
+            let (mut cached, mut others): (Vec<_>, Vec<_>) =
+                tap.frames_with(b"the same").into_iter().partition(|frame| frame[40..42] == [0, 0]);
+            assert_eq!(cached.is_empty(), setting == "off");
+            let mut frame = cached.pop().or(others.pop()).unwrap();
             // The IDs of IPv4 headers differ, and so do their checksums.
             let inner = if family == Family::Ipv4 { &[68, 74][..] } else { &[] };
             [18, 24, 40].iter().chain(inner).for_each(|at| frame[*at..at + 2].fill(0));

@@ -86,8 +86,8 @@ impl Pair {
     pub(crate) fn exchange(&self, count: usize, size: usize) {
         let is_datagram = self.client.r#type().unwrap() == Type::DGRAM;
         for number in 0..count {
-            // Datagrams move to the cache only in a pause (`PAUSE_NS` in replay.h). They need one again after each invalidation,
-            // which a neighbor's change of state can cause at any time.
+            // Without a pause, datagrams move to the cache only after 10 ms (`MAX_WAIT_NS` in replay.h). That happens again after
+            // each invalidation, which a neighbor's change of state can cause at any time.
             if is_datagram {
                 thread::sleep(Duration::from_micros(300));
             }

@@ -8,6 +8,7 @@ pub(crate) mod flows;
 pub(crate) mod forecast;
 pub(crate) mod forwarding;
 pub(crate) mod outages;
+mod pool_paths;
 pub(crate) mod proxy;
 pub(crate) mod report;
 pub(crate) mod resolve;

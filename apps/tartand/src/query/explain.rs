@@ -176,6 +176,11 @@ impl RoutingState for View<'_> {
         Some(self.cause_of_silence(node).unwrap_or_else(error))
     }
 
+    fn is_dead(&self, node: &NodeId, network: &NetworkName, family: Family, path: Path) -> bool {
+        let target = self.prober.target(node, network, family, Some(path));
+        target.is_some_and(|target| target.path == path && target.health == Health::Dead)
+    }
+
     fn is_routed(&self, node: &NodeId) -> bool {
         self.is_reached_by_default_route(node)
     }

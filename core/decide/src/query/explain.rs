@@ -22,7 +22,7 @@ use thiserror::Error;
 use crate::bgp::{gaps, services};
 use crate::policy::endpoints::EndpointId;
 use crate::query::topology::Topology;
-use crate::query::{forwarding, proxy, resolve};
+use crate::query::{forwarding, pool_paths, proxy, resolve};
 use crate::{Choice, Decision, PeerRoutes, Scope, World, addresses, paths};
 
 /// HTTP requests are evaluated only for TCP connections.
@@ -62,6 +62,11 @@ pub trait RoutingState {
         family: Family,
         path: Option<Path>,
     ) -> Option<String>;
+
+    /// Returns true if probes pass in neither direction on a path to another node.
+    fn is_dead(&self, _node: &NodeId, _network: &NetworkName, _family: Family, _path: Path) -> bool {
+        false
+    }
 
     /// Returns true if a peer's pods are known to be reachable, although no route to them may have been learned.
     fn is_routed(&self, node: &NodeId) -> bool;
@@ -194,6 +199,7 @@ fn explain_addresses(
     });
     let layer = layer.or((!explanation.allowed_requests.is_empty()).then_some(Layer::Proxy));
     let PathReport { path, is_encrypted, mtu, route, problem, hint } = path_between(world, from, to, routing);
+    let problem = problem.or_else(|| dead_path(world, from, to, routing));
     let decisive = explanation.decisive.map(|step| report_step(world, &step));
     let with_mismatch = |step: &compiler::Step| {
         let mismatch = || world.policy.engine().mismatch(&world.flow_at(step.direction, &flow), step);
@@ -403,7 +409,8 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
         let client = addresses::node_of(world, from).filter(|_| is_here(to));
         let problem = client.and_then(|node| {
             let network = addresses::network_of(world, from)?;
-            path_problem(world, &node, network, (from, None), routing)
+            let path = pool_paths::path_for(world, network, &node, from);
+            path_problem(world, &node, network, (from, path), routing)
         });
         return PathReport { problem, ..PathReport::default() };
     }
@@ -458,6 +465,16 @@ fn path_between(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingS
     let path = routes.selected.path;
     let is_encrypted = paths::cipher_of(world, &peer, path).is_some();
     PathReport { path: Some(path), is_encrypted, mtu, route, problem, hint: None }
+}
+
+/// Returns the problem with a dead path that either direction of a connection takes. A path that works in one direction is not
+/// reported here, because the connection may need only that direction.
+fn dead_path(world: &World, from: IpAddr, to: IpAddr, routing: &impl RoutingState) -> Option<String> {
+    let (peer, paths) = pool_paths::paths_of(world, from, to)?;
+    let (network, path) = paths
+        .into_iter()
+        .find(|(network, path)| routing.is_dead(&peer, &network.name, Family::of(to), *path))?;
+    path_problem(world, &peer, network, (to, Some(path)), routing)
 }
 
 /// Returns true if a peer's routes cover an address.

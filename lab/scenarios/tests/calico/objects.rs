@@ -164,8 +164,15 @@ fn a_failed_path_of_one_pool_is_not_blamed_on_another() {
     lab.lab(&["fault", "add", "block-udp", "8472"]).ok();
     let problems = || lab.status("n1")["conditions"].to_string();
     wait_until("the tunnel's failure is reported", SOON, || problems().contains("vxlan"));
-    assert!(caller(&lab, "default_c", lab.addresses("default/d")[0]).is_some());
     assert!(!holds_within(Duration::from_secs(3), || problems().contains("direct")), "{}", problems());
-    let explained = lab.verb("n1", &["explain", "c", "d:80"]).ok().stdout;
-    assert!(explained.starts_with("allowed: "), "{explained}");
+    for (client, server) in [("a", "b"), ("a", "d"), ("c", "b"), ("c", "d")] {
+        for (client, server) in [(client, server), (server, client)] {
+            let address = lab.addresses(&format!("default/{server}"))[0];
+            let passes = caller(&lab, &format!("default_{client}"), address).is_some();
+            assert_eq!(passes, client >= "c" && server >= "c");
+            let explains = || lab.verb("n1", &["explain", client, &format!("{server}:80")]).code == 0;
+            wait_until(&format!("explain agrees for {client} and {server}"), SOON, || explains() == passes);
+        }
+    }
+    assert_eq!(lab.verb("n1", &["explain", "a", "node:n2:80"]).code, 1);
 }

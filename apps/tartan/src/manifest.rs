@@ -12,7 +12,7 @@ use tartan_objects::object::{self, AliasBudget, Document, MAX_OBJECTS, Object, O
 
 use crate::ask::SERVICE;
 use crate::items::{self, Part};
-use crate::{kinds, kubernetes_node, workload};
+use crate::{kinds, listed_node, workload};
 
 /// How deep lists may be within lists.
 const MAX_DEPTH: u8 = 8;
@@ -181,14 +181,10 @@ impl Manifest {
         }
         let version = head.api_version.as_deref();
         if how.as_pods && (version, kind) == (Some("v1"), "Node") {
-            match kubernetes_node::read(&part.text) {
-                Ok(node) => {
-                    self.objects.push(Object::Node(node).from_source(Some(Source::new(file, first))));
-                    return Ok(());
-                }
-                // The Node is skipped below.
-                Err(error) => self.warnings.push(located(file, part, &error)),
-            }
+            let node =
+                listed_node::from_kubernetes(&part.text).map_err(|error| located(file, part, &error))?;
+            self.objects.push(Object::Node(node).from_source(Some(Source::new(file, first))));
+            return Ok(());
         }
         if let Some(meant) = head.is_of_others().then(|| kinds::misspelling_of(version, kind)).flatten() {
             return Err(format!(
@@ -220,7 +216,10 @@ impl Manifest {
             }
             other => other?,
         };
-        for object in objects {
+        for mut object in objects {
+            if let (Object::Node(node), true) = (&mut object, how.as_pods) {
+                node.spec.addresses = listed_node::addresses(&part.text);
+            }
             let warnings = calico::warnings(object.kind(), &part.text).into_iter();
             self.warnings.extend(warnings.map(|Remark { line, column, message }| {
                 format!("{file}:{}:{column}: {message}", part.offset + line)
@@ -467,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn calicos_objects_are_taken_and_kubernetes_nodes_are_not() {
+    fn calicos_objects_are_taken_and_listed_nodes_are_not() {
         let node = "apiVersion: v1\nkind: Node\nmetadata: {name: n1}\n";
         let calico = node.replace("v1", "projectcalico.org/v3");
         let configuration = "apiVersion: crd.projectcalico.org/v1\nkind: BGPConfiguration\nmetadata: {name: default}\n\

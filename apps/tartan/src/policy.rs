@@ -96,8 +96,16 @@ pub(crate) fn lint(agent: impl FnOnce() -> Result<Agent>, objects: &Offline) -> 
     let is_judged = |finding: &Finding| {
         has_pods || finding.selector.as_ref().is_none_or(|selector| site.targets_host_endpoints(selector))
     };
-    let (judged, others): (Vec<Finding>, Vec<Finding>) =
-        site.survey(lint_of).into_iter().partition(is_judged);
+    let needs_nodes =
+        |finding: &Finding| finding.selector.as_ref().is_some_and(|it| site.lacks_nodes_for(it));
+    let (for_nodes, findings): (Vec<Finding>, Vec<Finding>) =
+        site.survey(lint_of).into_iter().partition(needs_nodes);
+    if !for_nodes.is_empty() {
+        say(format_args!(
+            "the files contain no nodes, so rules that select nodes were not checked; add the output of kubectl get nodes -o yaml"
+        ));
+    }
+    let (judged, others): (Vec<Finding>, Vec<Finding>) = findings.into_iter().partition(is_judged);
     let mut rows: Vec<LintRow> = judged.iter().map(|finding| finding.row(&called)).collect();
     if !others.is_empty() {
         say(format_args!(

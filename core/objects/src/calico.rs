@@ -47,7 +47,7 @@ pub use ipam::{
     IpamConfigurationSpec, ReservedRange,
 };
 pub use network_set::{GlobalNetworkSet, GlobalNetworkSetKind, NetworkSet, NetworkSetKind, NetworkSetSpec};
-pub use node::{CalicoNode, CalicoNodeKind, CalicoNodeSpec, NodeAddresses, NodeBgp};
+pub use node::{CalicoNode, CalicoNodeKind, CalicoNodeSpec, NodeBgp};
 pub use peer::{BgpPeer, BgpPeerKind, BgpPeerSpec, NextHopMode, ReversePeering};
 pub use policy::{
     CalicoNetworkPolicy, CalicoNetworkPolicyKind, CalicoPolicySpec, GlobalNetworkPolicy,

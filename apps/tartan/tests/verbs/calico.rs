@@ -192,6 +192,11 @@ fn verdicts_on_files_use_the_labels_and_addresses_of_nodes() {
     };
     let known = test(&format!("{cluster}{nodes}"), cases);
     assert!(known.code == 0 && !known.stderr.contains("warning"), "{known:?}");
+    let nameless = test(&format!("{cluster}- {{apiVersion: v1, kind: Node, metadata: {{}}}}"), cases);
+    assert!(nameless.code == 2 && nameless.stderr.contains("`name`"), "{nameless:?}");
+    let unchecked = reading("policy lint -f -", cluster);
+    assert!(unchecked.code == 0 && unchecked.stderr.contains("kubectl get nodes"), "{unchecked:?}");
+    assert_eq!(reading("policy lint -f -", &format!("{cluster}{}", nodes.replace("vault", "safe"))).code, 1);
     let without_address = "- {apiVersion: v1, kind: Node, metadata: {name: n4}}";
     for objects in [cluster.to_owned(), format!("{cluster}{nodes}{without_address}")] {
         let unknown = test(&objects, "[{from: a, to: '172.30.0.4:22', verdict: allow}]");

@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::check::Checked;
 use super::{AsNumber, Resource};
@@ -26,24 +25,9 @@ pub struct CalicoNodeSpec {
     /// Its part in BGP.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "NodeBgp::is_empty")]
     pub bgp: NodeBgp,
-    /// The addresses that an export lists, for analyzing files. They are not stored, because nodes publish their own.
-    #[serde(default, skip_serializing)]
-    pub addresses: NodeAddresses,
-}
-
-/// The IP addresses in a Node's list of addresses, which Calico and Kubernetes write alike. External addresses are left out,
-/// because agents do not read them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "Value")]
-pub struct NodeAddresses(pub Vec<IpAddr>);
-
-impl From<Value> for NodeAddresses {
-    fn from(list: Value) -> NodeAddresses {
-        // Calico appends the length of the subnet to some addresses.
-        let address = |entry: &Value| entry.get("address")?.as_str()?.split('/').next()?.parse().ok();
-        let is_internal = |entry: &&Value| entry.get("type").is_none_or(|kind| kind != "ExternalIP");
-        NodeAddresses(list.as_array().into_iter().flatten().filter(is_internal).filter_map(address).collect())
-    }
+    /// The node's addresses, which are set only for analyzing files. In a cluster, nodes publish their own.
+    #[serde(skip)]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A node's part in BGP.

@@ -20,8 +20,10 @@ use crate::Selector;
 use crate::engine::DEFAULT_ALLOW;
 use crate::explain::{Explanation, Flow};
 use crate::form::{Endpoint, Kind, NamedPort, PolicyId};
+use crate::labels::{BACKENDS, NODES};
 use crate::request::{Certificate, NormalizedRequest, ProxyRequest};
 use crate::rulebook::{Rulebook, has_http_rules, host_endpoint};
+use crate::selector_words::conjuncts;
 
 /// Pods and nodes without addresses in the manifests get synthetic ones, which are counted up from these bases. Both lie in reserved
 /// ranges: 240.0.0.0/4 (RFC 1112, section 4) and 100::/64 (RFC 6666).
@@ -193,6 +195,12 @@ impl OfflineCluster {
         )
     }
 
+    /// Returns true if a selector is for nodes, and the manifests describe none.
+    pub fn lacks_nodes_for(&self, selector: &Selector) -> bool {
+        let for_nodes = Selector::Is(BACKENDS.into(), NODES.into());
+        conjuncts(selector).contains(&&for_nodes) && self.parties.iter().all(|party| party.node.is_none())
+    }
+
     /// Returns true if the manifests describe nodes, and give addresses for each of them.
     pub fn knows_node_addresses(&self) -> bool {
         let mut nodes = self.parties.iter().filter(|party| party.node.is_some()).peekable();
@@ -342,7 +350,7 @@ impl<'a> Nodes<'a> {
         let labels = self.labels.entry(name).or_insert_with(|| selectable(&built_in_node_labels(name)));
         labels.extend(node.metadata.labels.clone());
         let own = self.addresses.entry(name).or_default();
-        for address in &node.spec.addresses.0 {
+        for address in &node.spec.addresses {
             if !own.contains(address) {
                 own.push(*address);
             }

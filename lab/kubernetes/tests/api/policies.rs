@@ -1,7 +1,7 @@
 //! Policies of Calico, Kubernetes and Istio in the API, whose definitions come later than the agents.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -133,7 +133,9 @@ fn admin_policies_select_pods_and_nodes() {
         let egress = json!([{"action": "Deny", "to": [{"nodes": {"matchLabels": {"role": "vault"}}}]}]);
         write(KINDS[0], json!({"priority": 1, "ingress": ingress, "egress": egress}));
         wait_until("the admin policy allows one pod", LATE, || verdicts() == [true, false]);
-        let reaches_n2 = || answers(&netns(agents, "web"), [172, 30, 0, 2].into());
+        let n2 = Path::new(tartan_kernel::netns::DIRECTORY).join(agents.name().netns("n2"));
+        let _listener = inside(&n2, || TcpListener::bind("172.30.0.3:80")).unwrap();
+        let reaches_n2 = || connects(agents, "web", [172, 30, 0, 3].into());
         wait_until("the pod reaches the other node", CATCH_UP, reaches_n2);
         run(&mut agents.control().kubectl(&["label", "node", "n2", "role=vault"])).unwrap();
         wait_until("the node is selected", CATCH_UP, || !reaches_n2());

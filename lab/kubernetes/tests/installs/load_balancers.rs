@@ -133,11 +133,18 @@ fn services_get_addresses_that_routers_learn() {
     assert_eq!(reached(&cluster, "heir"), first);
     assert_eq!(addresses(&cluster, "foreign"), [] as [IpAddr; 0]);
 
-    // A pool in the nodes' subnet begins with their addresses.
+    let nodes = cluster.json(&["get", "nodes"]);
+    let of_node = |node: &Value| node["status"]["addresses"][0]["address"].as_str().unwrap().parse().unwrap();
+    let of_nodes: Vec<IpAddr> = nodes["items"].as_array().unwrap().iter().map(of_node).collect();
     let near = json!({"cidr": "172.30.0.0/28", "allowedUses": ["LoadBalancer"], "assignmentMode": "Manual"});
     cluster.apply(&calico("IPPool", "near", &near).to_string()).unwrap();
-    add_service(&cluster, "near", &json!({"projectcalico.org/ipv4pools": "[\"near\"]"}), &[]);
-    wait_until("near has addresses", PATIENCE, || addresses(&cluster, "near").len() == 2);
-    let after_nodes = IpAddr::from([172, 30, 0, u8::try_from(cluster.all_nodes().len()).unwrap() + 1]);
-    assert!(addresses(&cluster, "near").contains(&after_nodes), "{:?}", addresses(&cluster, "near"));
+    assert!(of_nodes.contains(&[172, 30, 0, 2].into()), "{of_nodes:?}");
+    for name in ["near-1", "near-2"] {
+        add_service(&cluster, name, &json!({"projectcalico.org/ipv4pools": "[\"near\"]"}), &[]);
+        wait_until("the Service has addresses", PATIENCE, || addresses(&cluster, name).len() == 2);
+        assert!(
+            addresses(&cluster, name).iter().all(|address| !of_nodes.contains(address)),
+            "a node's address"
+        );
+    }
 }

@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn calicos_objects_are_taken_and_listed_nodes_are_not() {
+    fn calicos_objects_are_taken_and_kubernetes_nodes_are_not() {
         let node = "apiVersion: v1\nkind: Node\nmetadata: {name: n1}\n";
         let calico = node.replace("v1", "projectcalico.org/v3");
         let configuration = "apiVersion: crd.projectcalico.org/v1\nkind: BGPConfiguration\nmetadata: {name: default}\n\

@@ -64,9 +64,7 @@ pub trait RoutingState {
     ) -> Option<String>;
 
     /// Returns true if probes pass in neither direction on a path to another node.
-    fn is_dead(&self, _node: &NodeId, _network: &NetworkName, _family: Family, _path: Path) -> bool {
-        false
-    }
+    fn is_dead(&self, node: &NodeId, network: &NetworkName, family: Family, path: Path) -> bool;
 
     /// Returns true if a peer's pods are known to be reachable, although no route to them may have been learned.
     fn is_routed(&self, node: &NodeId) -> bool;

@@ -6,21 +6,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Verdict};
-use tartan_api::verb::RouteRow;
 use tartan_dataplane::{Element, ElementValue, Link, Row};
 use tartan_decide::query::add_result;
 use tartan_decide::{
-    Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, RoutingState, Scope, Update,
-    World, lower, query, rows_inside_pod,
+    Attach, Choice, Description, EndpointChoice, Record, Refused, Reservation, Scope, Update, World, lower,
+    query, rows_inside_pod,
 };
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Cidr, Container, Family, HostPort, IfName, Mac, Mtu, NetnsPlace,
-    NetworkName, NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
+    NodeId, Port, Protocol, ProtocolNumber, Runtime, Uplink,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::object::{Object, parse};
 
 use crate::generators::node;
+use crate::stub_routes::StubRoutes;
 
 const THIS: NodeId = NodeId::from_bytes([1; 16]);
 const OTHER: NodeId = NodeId::from_bytes([2; 16]);
@@ -303,35 +303,11 @@ fn container_resolves_names_only_in_its_own_networks() {
     assert_eq!(found("172.30.0.1", "both"), "10.0.0.3 10.1.0.3", "the node reaches all networks");
 }
 
-struct NoRoutes;
-
-impl RoutingState for NoRoutes {
-    fn is_routed(&self, _: &NodeId) -> bool {
-        false
-    }
-
-    fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
-        None
-    }
-    fn path_error(
-        &self,
-        _: &NodeId,
-        _: &NetworkName,
-        _: Family,
-        _: Option<tartan_model::Path>,
-    ) -> Option<String> {
-        None
-    }
-    fn missing_router(&self) -> Option<IpAddr> {
-        None
-    }
-}
-
 fn explain(world: &World, from: &str, to: &str, port: u16) -> Explanation {
     let (source, destination) = (from.parse().unwrap(), to.parse().unwrap());
     let (protocol, family, source_port, icmp, http) = (ProtocolNumber(6), None, None, None, None);
     let input = Explain { source, destination, port, protocol, family, source_port, icmp, http };
-    query::explain(world, &input, &NoRoutes).unwrap()
+    query::explain(world, &input, &StubRoutes::default()).unwrap()
 }
 
 #[test]

@@ -1,18 +1,18 @@
 //! Tests for host endpoints, which apply policies to a node's own links: link selection, failsafe rules and warnings.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Verdict};
-use tartan_api::verb::RouteRow;
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, FailsafeRule, PolicyRow, Stage};
-use tartan_decide::{Choice, RoutingState, Scope, Update, World, lower, query};
-use tartan_model::{Family, IfName, NetworkName, NodeId, ProtocolNumber};
+use tartan_decide::{Choice, Scope, Update, World, lower, query};
+use tartan_model::{IfName, ProtocolNumber};
 use tartan_objects::object::{Object, parse};
 
 use crate::generators::{THIS, block, id, name, node, sample_network, uplink, world};
+use crate::stub_routes::StubRoutes;
 
 fn object(kind: &str, name: &str, spec: &str) -> Update {
     let text = format!(
@@ -204,30 +204,6 @@ fn conditions_report_ineffective_objects() {
     assert!(!expected.iter().any(|code| codes_now.contains(code)), "{codes_now:?}");
 }
 
-struct NoRoutes;
-
-impl RoutingState for NoRoutes {
-    fn is_routed(&self, _: &NodeId) -> bool {
-        false
-    }
-
-    fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
-        None
-    }
-    fn path_error(
-        &self,
-        _: &NodeId,
-        _: &NetworkName,
-        _: Family,
-        _: Option<tartan_model::Path>,
-    ) -> Option<String> {
-        None
-    }
-    fn missing_router(&self) -> Option<IpAddr> {
-        None
-    }
-}
-
 /// Explains the verdict for a connection with the given IP protocol number and destination port.
 fn explain(world: &World, from: &str, to: &str, (protocol, port): (u8, u16)) -> Explanation {
     let input = Explain {
@@ -240,7 +216,7 @@ fn explain(world: &World, from: &str, to: &str, (protocol, port): (u8, u16)) -> 
         icmp: None,
         http: None,
     };
-    query::explain(world, &input, &NoRoutes).unwrap()
+    query::explain(world, &input, &StubRoutes::default()).unwrap()
 }
 
 #[test]

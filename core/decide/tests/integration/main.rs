@@ -19,3 +19,4 @@ mod pools;
 mod properties;
 mod requests;
 mod segment;
+mod stub_routes;

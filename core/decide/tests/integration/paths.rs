@@ -3,20 +3,21 @@
 //! The paths are direct routing, VXLAN, and the sleeve (the agent's userspace UDP tunnel).
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use tartan_api::explain::{Explain, Explanation, Party};
-use tartan_api::verb::{PeerRow, RouteRow};
-use tartan_decide::{PeerEncryption, ProbeSummary, RoutingState, Scope, Update, World, query};
+use tartan_api::verb::PeerRow;
+use tartan_decide::{PeerEncryption, ProbeSummary, Scope, Update, World, query};
 use tartan_model::{
-    AttachmentKey, Cidr, Cipher, Family, Mtu, NetworkName, NoUplink, Node, NodeId, Path, PathFault,
-    ProtocolNumber, PublicKey, SleeveEnd, Uplink,
+    AttachmentKey, Cidr, Cipher, Mtu, NoUplink, Node, NodeId, Path, PathFault, ProtocolNumber, PublicKey,
+    SleeveEnd, Uplink,
 };
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::network::Network;
 use tartan_objects::object::{Object, parse};
 use tartan_paths::PathState;
+
+use crate::stub_routes::StubRoutes;
 
 fn id(n: u8) -> NodeId {
     NodeId::from_bytes([n; 16])
@@ -472,42 +473,6 @@ fn sleeve_setup_lists_peer_addresses_keys_and_blocks() {
     world = with_sleeve(encrypted);
     world.apply(Update::Node(id(2), Some(behind_nat))).unwrap();
     assert_eq!(setup(&world)["peers"][id(2).to_string()], of_peer("203.0.113.2:8473", true, None));
-}
-
-/// Stub routing state: an optional learned route, an optional error that applies to every path, and an optional router
-/// whose BGP session is down.
-#[derive(Clone, Copy, Default)]
-struct StubRoutes {
-    learned: Option<&'static str>,
-    error: Option<&'static str>,
-    router: Option<&'static str>,
-}
-
-impl RoutingState for StubRoutes {
-    fn is_routed(&self, _: &NodeId) -> bool {
-        false
-    }
-
-    fn learned_route(&self, to: IpAddr) -> Option<RouteRow> {
-        let dst: Cidr = self.learned?.parse().unwrap();
-        dst.contains(to).then(|| RouteRow {
-            dst,
-            via: None,
-            dev: None,
-            purpose: "learned".into(),
-            installed: true,
-            next_hops: Vec::new(),
-            sources: Vec::new(),
-        })
-    }
-
-    fn path_error(&self, _: &NodeId, _: &NetworkName, _: Family, _: Option<Path>) -> Option<String> {
-        self.error.map(Into::into)
-    }
-
-    fn missing_router(&self) -> Option<IpAddr> {
-        self.router.map(|router| router.parse().unwrap())
-    }
 }
 
 #[test]

@@ -7,17 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tartan_api::explain::{Explain, Explanation, Layer, Party, Verdict};
-use tartan_api::verb::RouteRow;
 use tartan_decide::{
     AnswerLifetime, Attach, CacheInvalidation, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
-    RefusedRequest, RoutingState, Scope, Update, World, query,
+    RefusedRequest, Scope, Update, World, query,
 };
-use tartan_model::{
-    AttachmentKey, Bandwidth, Family, Mac, NetnsPlace, NetworkName, NodeId, PodName, ProtocolNumber, Uplink,
-};
+use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, PodName, ProtocolNumber, Uplink};
 use tartan_objects::call::HttpRequest;
 use tartan_objects::core_v1::PodObject;
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
+
+use crate::stub_routes::StubRoutes;
 
 const WEB: &str = "10.244.1.10";
 const FRONTEND: &str = "10.244.1.11";
@@ -309,30 +308,6 @@ fn changes_invalidate_cached_answers() {
     }
 }
 
-struct NoRoutes;
-
-impl RoutingState for NoRoutes {
-    fn is_routed(&self, _: &NodeId) -> bool {
-        false
-    }
-
-    fn learned_route(&self, _: IpAddr) -> Option<RouteRow> {
-        None
-    }
-    fn path_error(
-        &self,
-        _: &NodeId,
-        _: &NetworkName,
-        _: Family,
-        _: Option<tartan_model::Path>,
-    ) -> Option<String> {
-        None
-    }
-    fn missing_router(&self) -> Option<IpAddr> {
-        None
-    }
-}
-
 fn explain(world: &World, http: Option<&str>) -> Explanation {
     let party = |address: &str| Party::Address(address.parse().unwrap());
     let input = Explain {
@@ -345,7 +320,7 @@ fn explain(world: &World, http: Option<&str>) -> Explanation {
         icmp: None,
         http: http.map(|http| http.parse().unwrap()),
     };
-    query::explain(world, &input, &NoRoutes).unwrap()
+    query::explain(world, &input, &StubRoutes::default()).unwrap()
 }
 
 #[test]

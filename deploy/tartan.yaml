@@ -227,7 +227,7 @@ spec:
               - {key: tartan.dev/agent, operator: NotIn, values: [disabled]}
       initContainers:
       - name: install-cni
-        image: "tartan:0.2.0"
+        image: "tartan:0.3.0-dev"
         command: [tartan, install-cni]
         resources: {"requests":{"cpu":"100m","memory":"100Mi"}}
         securityContext:
@@ -240,7 +240,7 @@ spec:
         volumeMounts:
         - {name: cni-plugins, mountPath: /opt/cni/bin}
       - name: create-network
-        image: "tartan:0.2.0"
+        image: "tartan:0.3.0-dev"
         command: [tartan, create-network, /etc/tartan/network.yaml]
         resources: {"requests":{"cpu":"100m","memory":"100Mi"}}
         securityContext:
@@ -254,7 +254,7 @@ spec:
         - {name: state, mountPath: /var/lib/tartan, readOnly: true}
       containers:
       - name: tartand
-        image: "tartan:0.2.0"
+        image: "tartan:0.3.0-dev"
         command: [tartand]
         env:
         - name: TARTAN_NODE_NAME

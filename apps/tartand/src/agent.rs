@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,6 +19,7 @@ use tracing::info;
 
 use crate::authorizer::Authorizer;
 use crate::cluster::{ClusterBackend, ClusterSync, Exit};
+use crate::conntrack::Conntrack;
 use crate::denials::DenialLog;
 use crate::event::{Event, Events};
 use crate::flows::FlowLog;
@@ -57,6 +59,8 @@ pub struct Parts<K> {
     pub installation: Installation,
     /// What must outlive the agent.
     pub journal: Journal,
+    /// The file that records how far conntrack has been swept. It must not survive a reboot.
+    pub swept_file: Option<PathBuf>,
     /// The node's kernel.
     pub kernel: K,
     /// The cluster's shared state.
@@ -86,6 +90,7 @@ pub enum End {
 pub struct Agent<K> {
     state: NodeState,
     kernel: KernelSync<K>,
+    conntrack: Conntrack,
     routing: Routing,
     pods: Pods,
     proxies: Proxies,
@@ -139,6 +144,7 @@ impl<K: NodeKernel> Agent<K> {
         Ok(Agent {
             state,
             kernel,
+            conntrack: Conntrack::new(parts.swept_file, now)?,
             routing: Routing::new(parts.routes),
             pods,
             proxies: Proxies::new(parts.authorizer),
@@ -221,6 +227,7 @@ impl<K: NodeKernel> Agent<K> {
         polls.tick_at(self.deadline(Instant::now()));
         polls.tick_at(watchdog.map(Watchdog::due));
         self.kernel.register(&mut polls);
+        self.conntrack.register(&mut polls);
         self.prober.register(&mut polls);
         self.denials.register(&mut polls);
         self.flows.register(&mut polls);
@@ -271,9 +278,10 @@ impl<K: NodeKernel> Agent<K> {
             timer.lap("kernel");
             self.tunnel.settle(&mut self.state, &mut self.kernel, now);
             timer.lap("tunnel");
-            if self.kernel.settle_fast_path(self.state.world(), now) {
+            if self.kernel.settle_fast_path(self.state.world(), !self.prober.needs_checksums(), now) {
                 timer.skip();
             }
+            self.conntrack.settle(&mut self.state, self.kernel.kernel(), now);
             self.flows.settle(self.kernel.kernel(), self.state.world(), now);
             timer.lap("kernel");
             self.cluster.reconcile();
@@ -281,7 +289,13 @@ impl<K: NodeKernel> Agent<K> {
             let is_leaving =
                 self.cluster.advance_leave(&mut self.state, &mut self.kernel, has_withdrawn, now);
             timer.lap("cluster");
-            let is_moving = self.pods.advance(&mut self.state, &mut self.kernel, &self.names, now);
+            let is_moving = self.pods.advance(
+                &mut self.state,
+                &mut self.kernel,
+                &mut self.conntrack.sweeper,
+                &self.names,
+                now,
+            );
             timer.lap("pods");
             if !is_leaving && !is_moving && !self.state.is_dirty() {
                 self.is_unfinished = false;
@@ -329,6 +343,7 @@ impl<K: NodeKernel> Agent<K> {
         let is_person = needs.foreign_rules == Freshness::Now;
         needs.connections |= is_person && self.proxies.has_silent(&self.state, now);
         self.kernel.refresh(needs, &self.state, now);
+        self.conntrack.refresh(needs, self.kernel.kernel_ref());
         if needs.probes {
             self.prober.verify_soon(now);
         }
@@ -373,6 +388,7 @@ impl<K: NodeKernel> Agent<K> {
         let view = View {
             state: &self.state,
             kernel: self.kernel.view(),
+            conntrack: &self.conntrack,
             routing: &self.routing,
             pods: &self.pods,
             proxies: &self.proxies,

@@ -86,11 +86,7 @@ impl FlowLog {
                     }
                 };
             }
-            (Err(reason), State::Disabled(previous)) => *previous = reason,
-            (Err(reason), _) => {
-                self.state = State::Disabled(reason);
-                kernel.stop_connection_events();
-            }
+            (Err(reason), _) => self.state = State::Disabled(reason),
         }
     }
 

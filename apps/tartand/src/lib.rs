@@ -6,6 +6,7 @@ pub mod authorizer;
 pub mod cluster;
 pub mod config;
 pub mod conflist;
+mod conntrack;
 pub mod containers;
 mod credentials;
 mod denials;

@@ -137,6 +137,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         probes: config.probes,
         installation: Installation::of(config),
         journal,
+        swept_file: Some(config.run_dir.join("swept")),
         kernel,
         cluster: cluster.clone(),
         events,

@@ -63,6 +63,9 @@ pub struct FlowReport {
     pub decisions: Vec<Decision>,
     /// Single connections.
     pub records: Vec<Record>,
+    /// The positions in `records` of the denials whose connection was allowed again later, in ascending order.
+    #[serde(default)]
+    pub lifted_denials: Vec<usize>,
     /// All connections of the period, by workload pair and port.
     pub sums: Vec<Sum>,
 }

@@ -15,6 +15,8 @@ pub struct FastPathSetup {
     pub uplink: Option<IfName>,
     /// Other links that lead to BGP routers.
     pub router_links: BTreeSet<IfName>,
+    /// True if the cache may encapsulate VXLAN packets. False while the underlay drops packets without a UDP checksum.
+    pub encapsulates: bool,
     /// True if the cache may decapsulate VXLAN packets at the uplink. False if any network is encrypted.
     pub decapsulates: bool,
     /// True if the flow log needs the bytes of each connection.

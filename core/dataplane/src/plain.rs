@@ -9,6 +9,7 @@
 use crate::chain::{DEVICES, IPV4, IPV6, PODS, PRIORITY, UDP, base, chain, is};
 use crate::nftables::{BaseKind, Chain, Field, Holds, Hook, KeyType, Rule, Set, Statement};
 use crate::reason::{Reason, deny};
+use crate::way_out::SOURCE_NAT;
 
 /// The chain whose presence shows that plain packets are refused.
 const PLAIN: &str = "plain_out";
@@ -16,6 +17,8 @@ const PLAIN: &str = "plain_out";
 const DENY_OUT: &str = "deny_plain_out";
 /// The prefixes of the links that do not lead to the underlay.
 const INSIDE: [&[u8]; 3] = [PODS, DEVICES, b"lo\0"];
+/// The prefixes of the routed tunnels: VXLAN over IPv4 and IPv6, and the sleeve.
+const TUNNELS: [&[u8]; 3] = [b"tartan.", b"tart6.", b"tartan-sl"];
 
 /// The sets and header fields of an address family.
 struct Family {
@@ -63,7 +66,7 @@ pub(crate) fn sets() -> [Set; 3] {
 
 /// The chains for both directions. The output hook sees a VXLAN packet before IPsec encrypts it, and the input hook sees it again
 /// after IPsec has decrypted it. `masquerades` says whether some network masquerades, so that connections are tracked anyway.
-pub(crate) fn chains(masquerades: bool) -> [Chain; 5] {
+pub(crate) fn chains(masquerades: bool) -> [Chain; 6] {
     let denied_out = vec![vec![Statement::Count(Reason::Plain.set(), Field::Oifname)], vec![Statement::Drop]];
     let base = |name, hook, rules| base(name, BaseKind::Filter, hook, PRIORITY, rules);
     let mut input: Vec<Rule> = FAMILIES.iter().filter(|_| masquerades).map(Family::not_masqueraded).collect();
@@ -74,7 +77,24 @@ pub(crate) fn chains(masquerades: bool) -> [Chain; 5] {
         base("plain_pods_out", Hook::Postrouting, leaving()),
         base(PLAIN, Hook::Output, refusing(Field::WillBeEncrypted, Statement::Goto(DENY_OUT))),
         base("plain_in", Hook::Input, input),
+        crate::chain::base("plain_source", BaseKind::Nat, Hook::Postrouting, SOURCE_NAT, own_source()),
     ]
+}
+
+/// Gives the node's own connections to remote pods its address in the network, because replies to any other address would not
+/// take the tunnel. A connection to a Service has another source, which the kernel chose before it translated the destination.
+fn own_source() -> Vec<Rule> {
+    let mut rules = vec![vec![Statement::Not(Field::Iif, [0; 4].as_slice().into()), Statement::Accept]];
+    for (tunnel, family) in TUNNELS.iter().flat_map(|tunnel| FAMILIES.iter().map(move |it| (tunnel, it))) {
+        rules.push(vec![
+            is(Field::Oifname, tunnel),
+            is(Field::Nfproto, family.number),
+            Statement::NotIn(family.pods, vec![family.source; 2]),
+            family.is_pod(family.destination),
+            Statement::MasqueradeKeepingPort,
+        ]);
+    }
+    rules
 }
 
 /// Drops packets between pods that arrive from the underlay, before they can change the state of a tracked connection.

@@ -63,6 +63,17 @@ impl Epoch {
         (self.0 as u32) << MARK_SHIFT
     }
 
+    /// Returns the epoch in a conntrack mark, if it has one.
+    pub fn of_mark(mark: u32) -> Option<Epoch> {
+        u16::try_from((mark & MARK_MASK) >> MARK_SHIFT).ok().filter(|number| *number != 0).map(Epoch)
+    }
+
+    /// Returns true if this epoch began before another. Marks are never older than half of the range plus one epoch.
+    pub const fn precedes(self, other: Epoch) -> bool {
+        let distance = other.0.wrapping_sub(self.0) & Epoch::LAST.0;
+        distance != 0 && distance <= Epoch::MIDDLE
+    }
+
     /// Returns true if the epoch is in the upper half of the range. Before the epoch enters a half, the agent clears
     /// that half's conntrack marks, which are left over from the previous cycle.
     pub const fn is_upper(self) -> bool {

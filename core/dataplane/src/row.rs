@@ -158,12 +158,14 @@ pub enum SysctlKey {
     /// `net.ipv4.conf.LINK.route_localnet` of a link of ours: 1 lets the node reach pods from 127.0.0.1, and takes their answers
     /// (net/ipv4/route.c, `__mkroute_output` and `ip_route_input_slow`).
     RouteLocalnet(IfName),
-    /// `net.netfilter.nf_conntrack_tcp_be_liberal`: 1 accepts TCP segments outside the window that conntrack has seen.
+    /// `net.netfilter.nf_conntrack_tcp_be_liberal`. Earlier builds set it to 1, and Tartan only restores it.
     TcpBeLiberal,
-    /// `net.netfilter.nf_conntrack_tcp_ignore_invalid_rst`: 1 accepts TCP resets whatever their sequence number.
+    /// `net.netfilter.nf_conntrack_tcp_ignore_invalid_rst`. Earlier builds set it to 1, and Tartan only restores it.
     TcpIgnoreInvalidRst,
     /// `net.netfilter.nf_conntrack_tcp_timeout_established`, in seconds. Tartan only reads it.
     TcpTimeoutEstablished,
+    /// `net.netfilter.nf_conntrack_tcp_timeout_close_wait`, in seconds. Tartan only reads it.
+    TcpTimeoutCloseWait,
     /// `net.netfilter.nf_conntrack_tcp_timeout_time_wait`, in seconds. Tartan only reads it.
     TcpTimeoutTimeWait,
     /// `net.netfilter.nf_conntrack_tcp_timeout_close`, in seconds. Tartan only reads it.
@@ -174,6 +176,10 @@ pub enum SysctlKey {
     ConntrackAccounting,
     /// `net.netfilter.nf_conntrack_timestamp`: 1 records when new connections begin and end.
     ConntrackTimestamps,
+    /// `net.netfilter.nf_conntrack_count`, the number of entries. It is read-only.
+    ConntrackCount,
+    /// `net.netfilter.nf_conntrack_max`, the maximum number of entries. Tartan only reads it.
+    ConntrackMax,
 }
 
 impl SysctlKey {
@@ -194,11 +200,14 @@ impl SysctlKey {
             SysctlKey::TcpBeLiberal => "net/netfilter/nf_conntrack_tcp_be_liberal".into(),
             SysctlKey::TcpIgnoreInvalidRst => "net/netfilter/nf_conntrack_tcp_ignore_invalid_rst".into(),
             SysctlKey::TcpTimeoutEstablished => "net/netfilter/nf_conntrack_tcp_timeout_established".into(),
+            SysctlKey::TcpTimeoutCloseWait => "net/netfilter/nf_conntrack_tcp_timeout_close_wait".into(),
             SysctlKey::TcpTimeoutTimeWait => "net/netfilter/nf_conntrack_tcp_timeout_time_wait".into(),
             SysctlKey::TcpTimeoutClose => "net/netfilter/nf_conntrack_tcp_timeout_close".into(),
             SysctlKey::ConntrackEvents => "net/netfilter/nf_conntrack_events".into(),
             SysctlKey::ConntrackAccounting => "net/netfilter/nf_conntrack_acct".into(),
             SysctlKey::ConntrackTimestamps => "net/netfilter/nf_conntrack_timestamp".into(),
+            SysctlKey::ConntrackCount => "net/netfilter/nf_conntrack_count".into(),
+            SysctlKey::ConntrackMax => "net/netfilter/nf_conntrack_max".into(),
         }
     }
 
@@ -227,11 +236,14 @@ impl SysctlKey {
             | SysctlKey::TcpBeLiberal
             | SysctlKey::TcpIgnoreInvalidRst
             | SysctlKey::TcpTimeoutEstablished
+            | SysctlKey::TcpTimeoutCloseWait
             | SysctlKey::TcpTimeoutTimeWait
             | SysctlKey::TcpTimeoutClose
             | SysctlKey::ConntrackEvents
             | SysctlKey::ConntrackAccounting
-            | SysctlKey::ConntrackTimestamps => None,
+            | SysctlKey::ConntrackTimestamps
+            | SysctlKey::ConntrackCount
+            | SysctlKey::ConntrackMax => None,
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use crate::policy::Epoch;
+
 /// A conntrack entry. For ICMP, the client's port is the identifier, and the server's is `type * 256 + code`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackedConnection {
@@ -19,6 +21,8 @@ pub struct TrackedConnection {
     pub end_us: Option<u64>,
     /// True if the server has sent a packet.
     pub is_answered: bool,
+    /// The policy epoch in which the connection was last allowed.
+    pub allowed_in: Option<Epoch>,
     /// The IP bytes from the client and from the server. `None` if they were not counted.
     pub bytes: Option<[u64; 2]>,
 }

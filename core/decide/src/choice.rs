@@ -115,6 +115,8 @@ pub struct NetworkChoice {
     /// The link that holds the node's own address in each block: the VXLAN device, else the bridge, else the loopback
     /// interface.
     pub address_link: Option<IfName>,
+    /// The address families in which the sleeve's device holds the node's own addresses, too.
+    pub sleeve_families: Vec<Family>,
     /// True if a packet may arrive through a tunnel while its reply takes another path.
     pub loose_rp_filter: bool,
     /// True if a host port on 127.0.0.1 is forwarded to a pod on the bridge.

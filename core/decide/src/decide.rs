@@ -214,6 +214,7 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         mac: Mac::of_node(&world.local.id()),
         address_link: address_link.or(world.local.marks_addresses().then_some(IfName::LOOPBACK)),
         underlay_addresses,
+        sleeve_families: sleeve_families(world, network),
         blocks: world.ipam.served_blocks(&network.name, &world.local.id()).collect(),
         single_addresses: world
             .ipam
@@ -235,6 +236,21 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         restricts_vxlan_sources: world.local.in_sync(),
         segment: segment::segment_choice(world, network),
     }
+}
+
+/// Returns the families in which connections that are masqueraded into the sleeve get an address of this network. All networks
+/// share the device. For IPv6, the kernel chooses the address that is closest to the destination. For IPv4, it takes the first
+/// one, so only one network can have addresses there.
+fn sleeve_families(world: &World, network: &Network) -> Vec<Family> {
+    let is_served = |it: &&Network| world.networks.conflict(it, &world.local).is_none();
+    let routed = || world.networks.iter().filter(is_served).filter(|it| !it.is_segment());
+    let with_ipv4 = routed().filter(|it| it.has_family(Family::Ipv4));
+    let first = with_ipv4.min_by_key(|it| it.name.as_str() != "default");
+    let has_addresses = |family: &Family| match family {
+        Family::Ipv4 => first.is_some_and(|first| first.name == network.name),
+        Family::Ipv6 => !network.is_segment(),
+    };
+    Family::ALL.into_iter().filter(has_addresses).filter(|_| paths::sleeve_mtu(world).is_some()).collect()
 }
 
 fn bridge_of(world: &World, network: &NetworkName, pods: bool) -> Option<Bridge> {
@@ -442,6 +458,6 @@ fn to_publish(world: &World, key: &AttachmentKey) -> Option<PublishedEndpoint> {
         service_account: pod.and_then(|pod| pod.service_account.clone()),
         names: other_names(endpoint).to_vec(),
         mac: is_segment.then_some(endpoint.mac),
-        since_ms: if is_segment { endpoint.since_ms } else { 0 },
+        since_ms: endpoint.since_ms,
     })
 }

@@ -169,6 +169,9 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         network.underlay_addresses.iter().map(|local| vxlan(network, *local)).collect();
     // Open vSwitch uses one device for all underlay addresses.
     devices.dedup();
+    let routed_tunnels =
+        devices.iter().filter(|_| network.segment.is_none()).map(|device| device.name.clone());
+    let links: BTreeSet<IfName> = routed_tunnels.chain(network.address_link.clone()).collect();
     let mut rows: Vec<Row> = Vec::new();
     for device in devices {
         // In a segment the device is a bridge port, so reverse path filtering does not apply to it.
@@ -177,14 +180,13 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         }
         rows.extend(forwarding_link(device, &families));
     }
-    // Only one link holds the node's addresses. Routes over other links name them as their preferred source.
+    // Routes name the node's address as their preferred source. Masquerading ignores that, and takes an address of the outgoing
+    // link (net/netfilter/nf_nat_masquerade.c), so every tunnel holds the addresses.
     let ordinary = || network.blocks.iter().filter(|block| !tartan_ipam::is_small(block));
-    let own = |link| {
-        let addresses =
-            ordinary().map(tartan_ipam::own_address).chain(network.single_addresses.iter().copied());
-        addresses.map(move |address| own_address(link, address))
-    };
-    rows.extend(network.address_link.iter().flat_map(own));
+    for address in ordinary().map(tartan_ipam::own_address).chain(network.single_addresses.iter().copied()) {
+        let sleeve = network.sleeve_families.contains(&Family::of(address)).then_some(&IfName::SLEEVE);
+        rows.extend(links.iter().chain(sleeve).map(|link| own_address(link, address)));
+    }
     if network.restricts_vxlan_sources && !network.underlay_addresses.is_empty() {
         rows.push(element(TableFamily::Inet, ElementValue::Vxlan(network.port, network.vni)));
     }

@@ -36,7 +36,7 @@ pub use crate::segment::{datapath, stations};
 pub use check::interface_differences;
 pub use denials::{report_denials, report_logged, report_logged_for_peer, report_refused_requests};
 pub use explain::{explain, is_node_address, node_at};
-pub use fast_path::{NoFastPath, fast_path, pod_link};
+pub use fast_path::{NoFastPath, fast_path, pod_link, tracks_connections};
 pub use flows::{
     DeniedPacket, NoFlowLog, describe_connection, describe_denial, evaluate_connections, logged_ranges,
 };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tartan_api::explain::Verdict;
 use tartan_api::flows::{ConnectionKey, Crossing, Decision, FlowQuery, Party};
 use tartan_dataplane::TrackedConnection;
+use tartan_dataplane::policy::Epoch;
 use tartan_model::ProtocolNumber;
 
 use crate::descriptions::{Described, End, Since};
@@ -25,15 +26,23 @@ pub fn key_of(connection: &TrackedConnection) -> ConnectionKey {
 pub(crate) struct Entry {
     pub(crate) connection: TrackedConnection,
     pub(crate) described: Arc<Described>,
-    /// True if it comes from the log of denied packets.
-    pub(crate) is_denial: bool,
+    /// Set if it comes from the log of denied packets: the policy epoch of the last one.
+    pub(crate) denied_in: Option<Epoch>,
     /// The time at which an open connection was read from conntrack.
     pub(crate) read_ms: u64,
 }
 
 impl Entry {
-    pub(crate) fn ended(connection: TrackedConnection, described: Arc<Described>, is_denial: bool) -> Entry {
-        Entry { connection, described, is_denial, read_ms: 0 }
+    pub(crate) fn ended(
+        connection: TrackedConnection,
+        described: Arc<Described>,
+        denied_in: Option<Epoch>,
+    ) -> Entry {
+        Entry { connection, described, denied_in, read_ms: 0 }
+    }
+
+    pub(crate) fn is_denial(&self) -> bool {
+        self.denied_in.is_some()
     }
 
     /// Returns the last time at which the connection is known to have been open.
@@ -51,7 +60,7 @@ impl Entry {
 
     /// Returns true if the end got its address after the connection began, or may have.
     fn is_successor(&self, end: &End) -> bool {
-        let began_before = |time| !self.is_denial && self.start_ms().is_some_and(|start| start < time);
+        let began_before = |time| !self.is_denial() && self.start_ms().is_some_and(|start| start < time);
         let idle_ms =
             if ProtocolNumber(self.connection.protocol) == ProtocolNumber::TCP { 0 } else { MAX_IDLE_MS };
         match end.since {
@@ -77,7 +86,7 @@ impl Entry {
     pub(crate) fn decision(&self, node: &str) -> &Shared<Decision> {
         let Described { ends, decision, unexplained, .. } = &*self.described;
         let may_be_denied =
-            self.is_denial || !self.connection.is_answered && self.crossing(node) == Crossing::Outgoing;
+            self.is_denial() || !self.connection.is_answered && self.crossing(node) == Crossing::Outgoing;
         let is_wrong = decision.verdict == Verdict::Deny && !may_be_denied;
         if is_wrong || ends.iter().any(|end| self.is_successor(end)) { unexplained } else { decision }
     }

@@ -50,6 +50,8 @@ pub struct Flow<'a> {
     pub end: Option<u64>,
     /// The IP bytes from the client and from the server.
     pub bytes: Option<[u64; 2]>,
+    /// True if a policy blocked the connection for a while. Those packets are a flow of their own.
+    pub was_interrupted: bool,
     /// The records that it was made of.
     pub sightings: Vec<Sighting>,
 }
@@ -60,12 +62,14 @@ struct Seen<'a> {
     record: &'a Record,
     parties: [&'a Party; 2],
     decision: &'a Decision,
+    /// True for a denial after which the node let the connection pass again.
+    is_lifted: bool,
 }
 
 /// Returns the connections in the nodes' answers, the oldest first.
 pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> Vec<Flow<'a>> {
     let of_report =
-        |report: &'a FlowReport| report.records.iter().filter_map(|record| Seen::new(report, record));
+        |report: &'a FlowReport| (0..report.records.len()).filter_map(|index| Seen::new(report, index));
     let mut all: Vec<Seen<'a>> = reports.into_iter().flat_map(of_report).collect();
     // The first node on a connection's way knows the client's own address, and the Service.
     all.sort_by_key(|seen| (seen.record.is_denial, !seen.is_local(0), seen.is_local(1), seen.record.start));
@@ -99,7 +103,9 @@ pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> V
                 )
             });
             for (other, seen) in later {
-                if seen.is_new_to(&flow) {
+                if seen.is_lifted && !first.record.is_denial {
+                    flow.was_interrupted = true;
+                } else if seen.is_new_to(&flow) && !seen.has_other_pods(first) {
                     seen.add_to(&mut flow);
                     is_used.get_mut(other).into_iter().for_each(|is_used| *is_used = true);
                     hops.extend((seen.record.translated != seen.record.original).then_some(seen));
@@ -113,10 +119,12 @@ pub fn merge_records<'a>(reports: impl IntoIterator<Item = &'a FlowReport>) -> V
 }
 
 impl<'a> Seen<'a> {
-    fn new(report: &'a FlowReport, record: &'a Record) -> Option<Seen<'a>> {
+    fn new(report: &'a FlowReport, index: usize) -> Option<Seen<'a>> {
+        let (record, is_lifted) =
+            (report.records.get(index)?, report.lifted_denials.binary_search(&index).is_ok());
         let [client, server] = record.parties.map(|index| report.parties.get(index));
         let decision = report.decisions.get(record.decision)?;
-        Some(Seen { node: &report.node, record, parties: [client?, server?], decision })
+        Some(Seen { node: &report.node, record, parties: [client?, server?], decision, is_lifted })
     }
 
     /// Returns true if the client (0) or the server (1) is on the node that saw the connection.
@@ -131,6 +139,20 @@ impl<'a> Seen<'a> {
                 .is_none_or(|(start, end)| start <= end.saturating_add(MAX_CLOCK_DIFFERENCE_MS))
         };
         begins_in_time(self.record, other.record) && begins_in_time(other.record, self.record)
+    }
+
+    /// Returns true if the record is of another pod's connection with the same addresses. A node's knowledge of remote pods can
+    /// be outdated, so different names prove that only on one node, or if one record ended before the other began.
+    fn has_other_pods(&self, other: &Seen<'_>) -> bool {
+        let differs = |(one, other): (&&Party, &&Party)| {
+            one.pod.is_some()
+                && other.pod.is_some()
+                && (&one.namespace, &one.pod) != (&other.namespace, &other.pod)
+        };
+        let precedes =
+            |one: &Record, other: &Record| one.end.zip(other.start).is_some_and(|(end, start)| end < start);
+        let is_apart = precedes(other.record, self.record) || precedes(self.record, other.record);
+        (self.node == other.node || is_apart) && self.parties.iter().zip(&other.parties).any(differs)
     }
 
     /// Returns false if the flow has this node's record already, or if the node let it pass after this denial.
@@ -158,6 +180,7 @@ impl<'a> Seen<'a> {
             start: *start,
             end: *end,
             bytes: *bytes,
+            was_interrupted: false,
             sightings: vec![self.sighting()],
         }
     }

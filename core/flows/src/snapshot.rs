@@ -57,7 +57,7 @@ impl Snapshot {
                 Some(Some(described)) => finished.entries.push(Arc::new(Entry {
                     connection,
                     described,
-                    is_denial: false,
+                    denied_in: None,
                     read_ms: now_ms,
                 })),
                 Some(None) => {}
@@ -84,7 +84,9 @@ impl Snapshot {
         let mut selected: Vec<&Arc<Entry>> = all.filter(|entry| entry.matches(&query, &node)).collect();
         selected.sort_unstable_by_key(|entry| entry.connection.start_us);
         let omitted = selected.len().saturating_sub(query.limit.min(MAX_RECORDS));
-        let records = selected.iter().skip(omitted).map(|entry| tables.record(entry, &node)).collect();
+        let selected = selected.split_off(omitted);
+        let records = selected.iter().map(|entry| tables.record(entry, &node)).collect();
+        let lifted_denials = lifted_denials(&selected, &finished.entries);
         let parts = if query.denied { vec![&denied] } else { vec![&finished, &denied] };
         let unanswered = finished.sums.unanswered_dropped_until.max(denied.sums.unanswered_dropped_until);
         let gaps = [(finished.sums.dropped_until, "older"), (unanswered, "unanswered or denied")]
@@ -105,8 +107,39 @@ impl Snapshot {
             ..Coverage::default()
         };
         let (parties, decisions) = (tables.parties.values, tables.decisions.values);
-        FlowReport { node, coverage, parties, decisions, records, sums, ..FlowReport::default() }
+        FlowReport {
+            node,
+            coverage,
+            parties,
+            decisions,
+            records,
+            lifted_denials,
+            sums,
+            ..FlowReport::default()
+        }
     }
+}
+
+/// Returns the positions of the denials in `selected` whose connection a later policy has allowed again.
+fn lifted_denials(selected: &[&Arc<Entry>], allowed: &[Arc<Entry>]) -> Vec<usize> {
+    let key = |entry: &Entry| {
+        let TrackedConnection { protocol, original: [client, _], translated: [_, server], .. } =
+            entry.connection;
+        (protocol, client, server)
+    };
+    let mut denials: HashMap<_, Vec<_>> = HashMap::new();
+    for (position, entry) in selected.iter().enumerate() {
+        if let Some(epoch) = entry.denied_in {
+            denials.entry(key(entry)).or_default().push((position, epoch));
+        }
+    }
+    let mut lifted = BTreeSet::new();
+    for entry in allowed.iter().filter(|_| !denials.is_empty()) {
+        let is_later = |epoch| entry.connection.allowed_in.is_some_and(|allowed| !allowed.precedes(epoch));
+        let same = denials.get(&key(entry)).into_iter().flatten();
+        lifted.extend(same.filter(|(_, epoch)| is_later(*epoch)).map(|(position, _)| *position));
+    }
+    lifted.into_iter().collect()
 }
 
 /// The values that records and sums refer to.
@@ -126,7 +159,7 @@ impl Tables {
             parties: entry.pods().map(|party| self.parties.index(party)),
             decision: self.decisions.index(entry.decision(node)),
             path: entry.described.path,
-            is_denial: entry.is_denial,
+            is_denial: entry.is_denial(),
             start: entry.start_ms(),
             end: entry.end_ms(),
             bytes,

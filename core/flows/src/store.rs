@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tartan_api::flows::{ConnectionKey, Description, FlowQuery};
 use tartan_dataplane::TrackedConnection;
+use tartan_dataplane::policy::Epoch;
 
 use crate::descriptions::{Described, Descriptions};
 use crate::entry::{Entry, key_of};
@@ -113,17 +114,18 @@ impl FlowStore {
         let described =
             self.find(&connection).unwrap_or_else(|| Some(self.share(describe(&key_of(&connection))?)));
         if let Some(described) = described {
-            self.finished.push(Entry::ended(connection, described, false), &self.node);
+            self.finished.push(Entry::ended(connection, described, None), &self.node);
         }
     }
 
-    /// Records a denied packet. `bytes` are those from the client and from the server.
+    /// Records a denied packet. `bytes` are those from the client and from the server, and `epoch` is the current policy epoch.
     pub fn deny(
         &mut self,
         protocol: u8,
         ends: [SocketAddr; 2],
         bytes: [u64; 2],
         description: Description,
+        epoch: Epoch,
         now_us: u64,
     ) {
         let described = self.share(description);
@@ -133,7 +135,8 @@ impl FlowStore {
             && entry.described.ends == described.ends
             && entry.connection.end_us.is_some_and(|end| now_us < end + MAX_DENIAL_GAP_US)
         {
-            let connection = &mut Arc::make_mut(entry).connection;
+            let Entry { connection, denied_in, .. } = Arc::make_mut(entry);
+            *denied_in = Some(epoch);
             connection.end_us = Some(now_us);
             connection.bytes.iter_mut().flatten().zip(bytes).for_each(|(sum, more)| *sum += more);
             return;
@@ -147,10 +150,11 @@ impl FlowStore {
             start_us: Some(now_us),
             end_us: Some(now_us),
             is_answered: false,
+            allowed_in: None,
             bytes: Some(bytes),
         };
         self.denied_index.insert((protocol, ends), position);
-        if let Some(oldest) = self.denied.push(Entry::ended(connection, described, true), &self.node) {
+        if let Some(oldest) = self.denied.push(Entry::ended(connection, described, Some(epoch)), &self.node) {
             let key = (oldest.connection.protocol, oldest.connection.original);
             if self.denied_index.get(&key).is_some_and(|position| *position < self.denied.evicted) {
                 self.denied_index.remove(&key);

@@ -51,7 +51,7 @@ impl Sums {
         let is_passed_on = parties[0].kind == PartyKind::Outside
             && entry.crossing(node) == Crossing::Outgoing
             && entry.connection.translated[0] == entry.connection.original[0];
-        if is_passed_on && !entry.is_denial {
+        if is_passed_on && !entry.is_denial() {
             return;
         }
         let ends = parties.iter().zip([latest.client, latest.server.ip()]);

@@ -42,6 +42,7 @@ pub struct PublishedEndpoint {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
     /// When it was added there, in milliseconds since 1970. Of two nodes that publish one MAC or IP address the later one has it.
+    /// Before release 0.3.0, agents published it only in a segment.
     #[serde(skip_serializing_if = "is_zero")]
     pub since_ms: u64,
 }

@@ -187,6 +187,7 @@ impl<T> Measurement<T> {
                 result.path_mtu = search.result();
             }
             ProbeKind::Underlay => result.host_answers = result.host_answers.max(Some(rtt.is_some())),
+            ProbeKind::NoChecksum => {}
         }
     }
 }

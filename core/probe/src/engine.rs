@@ -13,9 +13,10 @@ use tartan_model::{Family, Path, PathFault};
 
 use crate::paths::PeerPaths;
 use crate::target::Track;
+use crate::traffic::Meter;
 use crate::{
     Echo, Flight, Flights, Health, Moment, PATIENCE, PathChange, Peer, Probe, ProbeKind, ProbeTarget, Reply,
-    TargetReport,
+    Sent, TargetReport,
 };
 
 /// How often a round of probes goes out.
@@ -36,14 +37,14 @@ const OTHERS: usize = 3;
 const QUESTIONS: usize = 32;
 /// The loss of a path is measured only while fewer peers than this are in question, so that dead ones are still found quickly.
 const WATCHED: usize = 16;
-/// Packets in a second that an idle node may send by its uplink besides probes, to the store and in the mesh.
-const IDLE_UPLINK: u64 = 10;
+/// What an idle node may send by its uplink in a second besides probes, to the store and in the mesh.
+const IDLE_UPLINK: Sent = Sent { packets: 10, bytes: 2500 };
 /// Peers that are known to have traffic.
 const KNOWN_BUSY: usize = 256;
 /// How long a peer counts as one with traffic.
 const BUSY_FOR: Duration = Duration::from_secs(20);
-/// Packets in a second that are no traffic: what the kernel sends of its own.
-const NO_TRAFFIC: u64 = 4;
+/// What the kernel itself may send through the tunnels in a second.
+const IDLE_TUNNELS: Sent = Sent { packets: 4, bytes: 600 };
 /// How long the trace of a probe in a way's counter of use is told apart from traffic's.
 const TRACE: Duration = Duration::from_millis(100);
 /// How long a late answer still counts.
@@ -141,9 +142,9 @@ pub struct Engine {
     path_changes: Vec<PathChange>,
     samples: Vec<Duration>,
     counters: Counters,
-    /// Packets that were sent since the last look at the devices' counters, by us and in answer to peers.
-    own: u64,
-    seen: Option<u64>,
+    /// The peers whose underlay drops VXLAN packets without a UDP checksum.
+    needs_checksum: BTreeMap<Peer, ()>,
+    tunnels: Meter,
     look_at: Moment,
     /// When anybody answered last.
     answered: Option<Moment>,
@@ -151,8 +152,9 @@ pub struct Engine {
     full_until: Moment,
     /// Until then probes on direct paths are full-sized, because the uplink carries traffic.
     uplink_busy_until: Moment,
-    /// The uplink's counter of sent packets at the last round, and the probes and replies that this node has sent since.
-    uplink_packets: (Option<u64>, u64),
+    /// Until then probes over VXLAN are full-sized. A probe can hide which peer the traffic went to.
+    tunnels_busy_until: Moment,
+    uplink: Meter,
 }
 
 impl Engine {
@@ -218,6 +220,7 @@ impl Engine {
         self.down.remove(peer);
         self.direct.remove(peer);
         self.fresh.remove(peer);
+        self.needs_checksum.remove(peer);
         self.returns.remove(peer);
     }
 
@@ -307,16 +310,17 @@ impl Engine {
             let path = track.lane.path;
             let wants_full = has_traffic
                 || path == Path::Direct && now < self.uplink_busy_until
+                || path == Path::Vxlan && now < self.tunnels_busy_until
                 || ways.paths.is_reported(path, now);
             for kind in track.next_probes(wants_full, now) {
                 let probe =
                     self.flights.send((peer, path, track.lane.remote), &track.lane, kind, now, chance());
                 self.waiting.push_back((now, probe.nonce));
-                probes.push(Probe { lossy, ..probe });
-                self.uplink_packets.1 += 1;
-                if kind != ProbeKind::Underlay {
-                    self.own += track.in_tunnel();
+                self.uplink.add_probe(probe.length);
+                if path == Path::Vxlan && !matches!(kind, ProbeKind::Underlay | ProbeKind::NoChecksum) {
+                    self.tunnels.add_probe(probe.length);
                 }
+                probes.push(Probe { lossy, ..probe });
                 if is_counted(kind) {
                     count(&mut self.counters.sent, track.lane.family());
                 }
@@ -352,30 +356,28 @@ impl Engine {
         self.full_until = self.round_at.max(now) + OFTEN;
     }
 
-    /// Takes the uplink's counter of sent packets, at each round. Direct paths have no counters of their own.
-    pub fn uplink_sent(&mut self, packets: u64, now: Moment) {
-        let (before, own) = std::mem::replace(&mut self.uplink_packets, (Some(packets), 0));
-        if before.is_some_and(|before| packets.saturating_sub(before) > own + IDLE_UPLINK) {
+    /// Takes the uplink's counters, at each round. Direct paths have no counters of their own, and most packets of the fast path
+    /// bypass those of the tunnels.
+    pub fn uplink_sent(&mut self, sent: Sent, now: Moment) {
+        if self.uplink.exceeds(sent, IDLE_UPLINK) {
             self.uplink_busy_until = now + BUSY_FOR;
         }
-    }
-
-    /// Returns true if some peer is reached without VXLAN.
-    pub fn has_direct_paths(&self) -> bool {
-        !self.direct.is_empty()
     }
 
     /// Records a probe of another node that came from this address.
     pub fn heard(&mut self, from: IpAddr, echo: &Echo, now: Moment) {
         let Some(peer) = self.remotes.get(&from).copied() else { return };
-        self.uplink_packets.1 += 1;
         let is_it = |track: &Track| track.lane.remote == from && track.is_in_use();
         if let Some(ways) = self.peers.get_mut(&peer) {
             ways.touched = now;
             ways.paths.heard(echo.lossy, now);
             // The kernel has answered it, by the path in use.
             let by = ways.tracks.iter().find(|track| is_it(track));
-            self.own += by.map_or(0, Track::in_tunnel);
+            let length = by.filter(|_| echo.is_padded).map(|track| track.lane.full_length());
+            self.uplink.add_probe(length);
+            if by.is_some_and(|track| track.lane.path == Path::Vxlan) {
+                self.tunnels.add_probe(length);
+            }
         }
         self.change(peer, is_it, now, |track| track.on_heard(echo.is_padded, now));
     }
@@ -435,7 +437,12 @@ impl Engine {
     /// Puts a peer among those that are asked often, or that do not answer, as it is now.
     fn file(&mut self, peer: &Peer, now: Moment) {
         let Some(ways) = self.peers.get(peer) else { return };
-        for (kind, is_one) in [(&mut self.down, ways.is_down()), (&mut self.direct, ways.is_direct())] {
+        let kinds = [
+            (&mut self.down, ways.is_down()),
+            (&mut self.direct, ways.is_direct()),
+            (&mut self.needs_checksum, ways.tracks.iter().any(Track::needs_checksum)),
+        ];
+        for (kind, is_one) in kinds {
             if is_one {
                 kind.insert(*peer, ());
             } else {
@@ -453,11 +460,12 @@ impl Engine {
 
     /// What the devices have sent in all, at each round: whether it is worth looking at which peers have traffic. More
     /// peers are looked at less often.
-    pub fn moved(&mut self, packets: u64, now: Moment) -> bool {
-        let own = std::mem::take(&mut self.own);
-        let sent = self.seen.replace(packets).map_or(0, |seen| packets.saturating_sub(seen));
-        let traffic = sent > own + NO_TRAFFIC;
-        let look = traffic && now >= self.look_at;
+    pub fn moved(&mut self, sent: Sent, now: Moment) -> bool {
+        let has_traffic = self.tunnels.exceeds(sent, IDLE_TUNNELS);
+        if has_traffic {
+            self.tunnels_busy_until = now + BUSY_FOR;
+        }
+        let look = (has_traffic || now < self.uplink_busy_until) && now >= self.look_at;
         if look {
             self.look_at = now + 2 * ROUND + Duration::from_millis(self.peers.len() as u64);
         }
@@ -532,6 +540,11 @@ impl Engine {
         let is_lossy =
             |ways: &Ways| ways.tracks.iter().any(|track| track.is_in_use() && track.loss().is_some());
         self.peers.iter().filter(|(_, ways)| is_lossy(ways)).map(|(peer, _)| *peer).collect()
+    }
+
+    /// Returns the peers to which VXLAN works, but only with an outer UDP checksum.
+    pub fn needs_checksum(&self) -> impl Iterator<Item = &Peer> {
+        self.needs_checksum.keys()
     }
 
     /// The peers that do not answer.

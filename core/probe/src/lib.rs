@@ -11,18 +11,20 @@ mod packet;
 mod paths;
 mod search;
 mod target;
+mod traffic;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
-use tartan_model::{Family, IfName, Mtu, NetworkName, NodeId, Path};
+use tartan_model::{Family, IfName, Mac, Mtu, NetworkName, NodeId, Path, Vni};
 
 pub use check::{CheckResult, ConnectivityCheck};
 pub use engine::{Change, Counters, Engine};
 pub use packet::{Echo, EchoKind, decode, echo_in_packet, encode};
 pub use paths::{PathChange, PathSet};
 pub use target::{Health, TargetReport};
+pub use traffic::Sent;
 
 /// How long an answer may take until its probe counts as lost. One that comes later still counts.
 pub const PATIENCE: Duration = Duration::from_millis(500);
@@ -48,6 +50,21 @@ pub struct ProbeTarget {
     /// The underlay addresses of this node and of the peer. If the path is silent, a ping between them tells a blocked port
     /// from a dead link. `None` behind NAT, where the router would answer.
     pub underlay: Option<(IpAddr, IpAddr)>,
+    /// Set if the fast path may encapsulate packets on this path. They have no outer UDP checksum, so some probes have none either.
+    pub vxlan: Option<VxlanHeaders>,
+}
+
+/// The headers with which packets cross VXLAN over IPv4.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VxlanHeaders {
+    /// This node's underlay address.
+    pub source: Ipv4Addr,
+    /// The peer's underlay address and the VXLAN port.
+    pub destination: SocketAddrV4,
+    /// The network's VNI.
+    pub vni: Vni,
+    /// The MAC addresses of this node and of the peer.
+    pub macs: [Mac; 2],
 }
 
 impl ProbeTarget {
@@ -81,6 +98,8 @@ enum ProbeKind {
     Sized(u16),
     /// A small packet to the peer's underlay address.
     Underlay,
+    /// A small packet in VXLAN without an outer UDP checksum.
+    NoChecksum,
 }
 
 /// A probe to send: an echo request.
@@ -100,6 +119,8 @@ pub struct Probe {
     pub device: Option<IfName>,
     /// The paths to the peer that lose packets as far as this node knows.
     pub lossy: PathSet,
+    /// Set if the sender must encapsulate the probe itself, without an outer UDP checksum.
+    pub vxlan: Option<VxlanHeaders>,
 }
 
 /// An answer to a probe.
@@ -143,7 +164,7 @@ impl<T> Flights<T> {
             nonce = nonce.wrapping_add(1);
         }
         let length = match kind {
-            ProbeKind::Small(_) | ProbeKind::Underlay => None,
+            ProbeKind::Small(_) | ProbeKind::Underlay | ProbeKind::NoChecksum => None,
             ProbeKind::Full => Some(target.full_length()),
             ProbeKind::Sized(length) => Some(length),
         };
@@ -154,7 +175,8 @@ impl<T> Flights<T> {
         self.by_nonce.insert(nonce, Flight { whose, kind, remote, sent: now, lost: false });
         let sequence = self.sequence;
         self.sequence = sequence.wrapping_add(1);
-        Probe { local, remote, sequence, nonce, length, device, lossy: PathSet::default() }
+        let vxlan = target.vxlan.filter(|_| kind == ProbeKind::NoChecksum);
+        Probe { local, remote, sequence, nonce, length, device, lossy: PathSet::default(), vxlan }
     }
 
     /// Corrects the time at which a probe was sent.

@@ -109,6 +109,8 @@ pub(crate) struct Track {
     found: Option<u16>,
     /// Underlay probes lost since the last one was answered; `None` if none was.
     lost_underlay: Option<u8>,
+    /// Probes without a checksum that were lost in a row, while no other probe was.
+    lost_without_checksum: u8,
 }
 
 impl Track {
@@ -133,6 +135,7 @@ impl Track {
             search: None,
             found: None,
             lost_underlay: None,
+            lost_without_checksum: 0,
         }
     }
 
@@ -173,9 +176,13 @@ impl Track {
         self.lane.path == path && self.lane.remote == remote
     }
 
-    /// Whether its probes go through a tunnel of the kernel, as a number to count them by.
-    pub(crate) fn in_tunnel(&self) -> u64 {
-        u64::from(self.lane.path == Path::Vxlan)
+    /// Returns true if the underlay drops VXLAN packets without a UDP checksum, and passes others.
+    pub(crate) fn needs_checksum(&self) -> bool {
+        self.lane.vxlan.is_some() && self.lost_without_checksum >= LOST
+    }
+
+    fn doubts_checksum(&self) -> bool {
+        self.lane.vxlan.is_some() && (1..LOST).contains(&self.lost_without_checksum)
     }
 
     /// Returns the probes to send now. An idle path that works gets a small one; `wants_full` makes that a full-sized one.
@@ -193,6 +200,9 @@ impl Track {
         let mut probes = Vec::new();
         probes.extend(full.then_some(ProbeKind::Full));
         probes.extend(small.then(|| ProbeKind::Small(self.losses.send())));
+        if self.lane.vxlan.is_some() && !self.health.is_down() && (full || self.lost_without_checksum > 0) {
+            probes.push(ProbeKind::NoChecksum);
+        }
         if self.lost_small > 0 && self.lane.underlay.is_some() && self.is_in_use() {
             probes.push(ProbeKind::Underlay);
         }
@@ -213,7 +223,7 @@ impl Track {
     /// Whether its state is about to change, so that it is worth asking often.
     pub(crate) fn is_in_question(&self) -> bool {
         match self.health {
-            Health::Works => self.lost_full > 0 || self.lost_small > 0,
+            Health::Works => self.lost_full > 0 || self.lost_small > 0 || self.doubts_checksum(),
             Health::Unknown => self.lost_full > 0 || self.good_small > 0,
             Health::LargeLost => {
                 let is_searching = self.is_in_use() && (self.search.is_some() || self.found.is_none());
@@ -227,6 +237,10 @@ impl Track {
         match kind {
             ProbeKind::Underlay => {
                 self.lost_underlay = Some(0);
+                return;
+            }
+            ProbeKind::NoChecksum => {
+                self.lost_without_checksum = 0;
                 return;
             }
             ProbeKind::Sized(size) => return self.record_search(size, true),
@@ -254,6 +268,14 @@ impl Track {
         match kind {
             ProbeKind::Underlay => {
                 self.lost_underlay = self.lost_underlay.map(|lost| lost.saturating_add(1));
+                return;
+            }
+            ProbeKind::NoChecksum => {
+                // The probe that was sent before this one has already been counted if it was lost, too.
+                let is_alone = self.health == Health::Works && self.lost_full == 0 && self.losses.gaps() == 0;
+                if !self.needs_checksum() {
+                    self.lost_without_checksum = if is_alone { self.lost_without_checksum + 1 } else { 0 };
+                }
                 return;
             }
             ProbeKind::Sized(size) => return self.record_search(size, false),

@@ -27,13 +27,36 @@ noinline int at_ingress(struct __sk_buff *skb, const enum link_kind kind)
 	__u32 arrival = skb->tc_index;
 	skb->tc_index = 0;
 	pull_headers(skb, 0);
-	if (!parse(skb, 0, &packet))
+	if (!parse(skb, 0, &packet)) {
+		if (kind == UPLINK && reports_small_mtu(skb))
+			__sync_fetch_and_add(&mtu_changes, 1);
 		return TC_ACT_UNSPEC;
+	}
 	if (find_action(skb, &packet, NULL, &action))
 		return action.delivery == ENCAPSULATED ? encapsulate(skb, &packet, &action) : deliver(skb, &packet, &action, 0);
 	if (kind != UPLINK || !was_decrypted(skb))
 		observe(skb, &packet, kind, arrival);
 	return TC_ACT_UNSPEC;
+}
+
+// Reads a TCP segment. `has_ethernet` is false on a link whose packets begin with their IP header.
+always_inline int parse_segment(struct __sk_buff *skb, const int has_ethernet, struct packet *packet)
+{
+	int is_parsed = has_ethernet ? parse(skb, 0, packet) : parse_ip(skb, 0, skb->protocol, packet);
+	return is_parsed && packet->signature.tuple.protocol == TCP;
+}
+
+// Passes a packet that the cache has not forwarded to the kernel, unless it is a stray reset of a cached connection.
+noinline int to_kernel(struct __sk_buff *skb, const int has_ethernet)
+{
+	struct packet packet = {};
+	return !parse_segment(skb, has_ethernet, &packet) || check_segment(skb, &packet) ? TC_ACT_UNSPEC : TC_ACT_SHOT;
+}
+
+always_inline int forward(struct __sk_buff *skb, const enum link_kind kind)
+{
+	int verdict = at_ingress(skb, kind);
+	return verdict == TC_ACT_UNSPEC ? to_kernel(skb, 1) : verdict;
 }
 
 // Delivers a VXLAN packet to its pod, if the kernel has accepted the same flow in the same outer headers.
@@ -63,18 +86,20 @@ noinline int from_vxlan(struct __sk_buff *skb)
 SEC("tc") int tartan_pod(struct __sk_buff *skb)
 {
 	int verdict = at_ingress(skb, POD_LINK);
-	return verdict == TC_ACT_UNSPEC ? guard_pod(skb) : verdict;
+	if (verdict == TC_ACT_UNSPEC)
+		verdict = guard_pod(skb);
+	return verdict == TC_ACT_UNSPEC ? to_kernel(skb, 1) : verdict;
 }
 #else
 SEC("tc") int tartan_from_pod(struct __sk_buff *skb)
 {
-	return at_ingress(skb, POD_LINK);
+	return forward(skb, POD_LINK);
 }
 #endif
 
 SEC("tc") int tartan_tunnel(struct __sk_buff *skb)
 {
-	return at_ingress(skb, TUNNEL_LINK);
+	return forward(skb, TUNNEL_LINK);
 }
 
 SEC("tc") int tartan_uplink(struct __sk_buff *skb)
@@ -84,12 +109,12 @@ SEC("tc") int tartan_uplink(struct __sk_buff *skb)
 		return TC_ACT_UNSPEC;
 	pull_headers(skb, 0);
 	if (!vxlan_headers_of(skb))
-		return at_ingress(skb, UPLINK);
+		return forward(skb, UPLINK);
 	if (skb->ifindex != settings.decapsulating_link)
 		return TC_ACT_UNSPEC;
 	int verdict = from_vxlan(skb);
 	if (verdict == TC_ACT_UNSPEC && !was_decrypted(skb))
-		skb->tc_index = plain_vxlan_mark(settings.generation);
+		skb->tc_index = plain_vxlan_mark(current_generation());
 	return verdict;
 }
 
@@ -109,4 +134,40 @@ SEC("tc") int tartan_to_up(struct __sk_buff *skb)
 {
 	at_egress(skb, UPLINK);
 	return TC_ACT_UNSPEC;
+}
+
+// The sleeve's links cache nothing. Their programs only follow the TCP connections that were cached on another path.
+always_inline int from_sleeve(struct __sk_buff *skb, const int has_ethernet)
+{
+	skb->tc_index = 0;
+	pull_ip_headers(skb, has_ethernet ? ETH_SIZE : 0, skb->protocol == be16(ETH_P_IP));
+	return to_kernel(skb, has_ethernet);
+}
+
+always_inline int to_sleeve(struct __sk_buff *skb, const int has_ethernet)
+{
+	struct packet packet = {};
+	if (parse_segment(skb, has_ethernet, &packet))
+		finish_segment(skb, &packet, skb->tc_index);
+	return TC_ACT_UNSPEC;
+}
+
+SEC("tc") int tartan_sleeve(struct __sk_buff *skb)
+{
+	return from_sleeve(skb, 0);
+}
+
+SEC("tc") int tartan_to_sl(struct __sk_buff *skb)
+{
+	return to_sleeve(skb, 0);
+}
+
+SEC("tc") int tartan_segment(struct __sk_buff *skb)
+{
+	return from_sleeve(skb, 1);
+}
+
+SEC("tc") int tartan_to_seg(struct __sk_buff *skb)
+{
+	return to_sleeve(skb, 1);
 }

@@ -8,8 +8,12 @@ use std::time::Duration;
 use libbpf_rs::{MapCore, MapFlags, MapHandle, ObjectBuilder};
 use nix::time::{ClockId, clock_gettime};
 
+use crate::connections::SEQUENCES;
 use crate::maps::handle_of;
-use crate::{BpfError, CachedBytes, Classifier, Guards, Hook, log_libbpf, pod_link, to};
+use crate::{
+    BpfError, CachedBytes, Classifier, FollowedConnections, Guards, Hook, RelaxRequests, log_libbpf,
+    pod_link, to,
+};
 
 static ALONE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/cache.bpf.o"));
 static WITH_GUARD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/guarded_cache.bpf.o"));
@@ -33,6 +37,19 @@ pub enum LinkRole {
     Tunnel,
     /// A link to other nodes or routers.
     Uplink,
+    /// The sleeve's device for IP packets. It caches nothing, but carries connections that were cached on another path.
+    Sleeve,
+    /// The sleeve's device for Ethernet frames.
+    SegmentSleeve,
+}
+
+/// The maps that a cache takes over from the previous one.
+#[derive(Debug, Default)]
+pub struct SharedMaps {
+    /// The bytes of each connection.
+    pub bytes: Option<CachedBytes>,
+    /// The sequence numbers of TCP connections.
+    pub followed: Option<FollowedConnections>,
 }
 
 /// The parameters of the programs.
@@ -40,6 +57,10 @@ pub enum LinkRole {
 pub struct CacheOptions {
     /// The conntrack timeout of established TCP connections.
     pub established_timeout: Duration,
+    /// The conntrack timeout of half-closed TCP connections.
+    pub close_wait_timeout: Duration,
+    /// True if the cache may encapsulate VXLAN packets, which then have no outer UDP checksum.
+    pub encapsulates: bool,
     /// The index of the link on which the cache may decapsulate VXLAN packets.
     pub decapsulating_link: Option<u32>,
     /// Counts each connection's bytes in [`CachedBytes`].
@@ -70,6 +91,8 @@ pub struct FlowCache {
     pod: [Classifier; 2],
     tunnel: [Classifier; 2],
     uplink: [Classifier; 2],
+    sleeve: [Classifier; 2],
+    segment_sleeve: [Classifier; 2],
     settings: MapHandle,
     hints: MapHandle,
     observations: MapHandle,
@@ -80,21 +103,25 @@ pub struct FlowCache {
 
 impl FlowCache {
     /// Loads the programs with an empty cache, which is disabled until [`FlowCache::configure`]. With `guards`, the program
-    /// for a pod's ingress is also its guard, and shares their maps. `counters` are those of a previous cache, and are
-    /// set if there was none.
+    /// for a pod's ingress is also its guard, and shares their maps. The maps that `shared` lacks are created and
+    /// stored there. The caller must serve the returned requests, or no TCP connection is cached.
     ///
     /// # Errors
     /// Fails before Linux 6.1, without BTF or conntrack, and without the capabilities for BPF.
     pub fn load(
         guards: Option<&mut Guards>,
-        counters: &mut Option<CachedBytes>,
-    ) -> Result<FlowCache, BpfError> {
+        shared: &mut SharedMaps,
+    ) -> Result<(FlowCache, RelaxRequests), BpfError> {
         log_libbpf();
         let (bytes, from_pod) =
             if guards.is_some() { (WITH_GUARD, pod_link::PROGRAM) } else { (ALONE, "tartan_from_pod") };
         let mut object = to("read the compiled programs", ObjectBuilder::default().open_memory(bytes))?;
         for mut map in object.maps_mut() {
-            let previous = counters.as_ref().filter(|_| map.name() == CONNECTION_BYTES).map(|it| &*it.0);
+            let previous = match map.name().to_str() {
+                Some(CONNECTION_BYTES) => shared.bytes.as_ref().map(|it| &*it.0),
+                Some(SEQUENCES) => shared.followed.as_ref().map(|it| &*it.0),
+                _ => None,
+            };
             if let Some(shared) =
                 guards.as_ref().and_then(|guards| guards.maps.named(map.name())).or(previous)
             {
@@ -109,6 +136,8 @@ impl FlowCache {
             pod: pair(from_pod, "tartan_to_pod")?,
             tunnel: pair("tartan_tunnel", "tartan_to_tun")?,
             uplink: pair("tartan_uplink", "tartan_to_up")?,
+            sleeve: pair("tartan_sleeve", "tartan_to_sl")?,
+            segment_sleeve: pair("tartan_segment", "tartan_to_seg")?,
             settings: handle_of(&object, ".data.settings")?,
             hints: handle_of(&object, "hints")?,
             observations: handle_of(&object, "observations")?,
@@ -116,11 +145,13 @@ impl FlowCache {
             generation: 0,
             seed: RandomState::new().hash_one(()) as u32,
         };
-        *counters = Some(CachedBytes(Arc::new(handle_of(&object, CONNECTION_BYTES)?)));
+        shared.bytes = Some(CachedBytes(Arc::new(handle_of(&object, CONNECTION_BYTES)?)));
+        shared.followed = Some(FollowedConnections(Arc::new(handle_of(&object, SEQUENCES)?)));
+        let requests = RelaxRequests(handle_of(&object, "requests")?);
         if let Some(guards) = guards {
             guards.cached_pod_program = Some(cache.program(LinkRole::Pod, Hook::Ingress).id());
         }
-        Ok(cache)
+        Ok((cache, requests))
     }
 
     /// Returns the program for one hook of a link.
@@ -129,6 +160,8 @@ impl FlowCache {
             LinkRole::Pod => &self.pod,
             LinkRole::Tunnel => &self.tunnel,
             LinkRole::Uplink => &self.uplink,
+            LinkRole::Sleeve => &self.sleeve,
+            LinkRole::SegmentSleeve => &self.segment_sleeve,
         };
         if hook == Hook::Ingress { ingress } else { egress }
     }
@@ -164,11 +197,13 @@ impl FlowCache {
     /// Writes `settings` of flows.h.
     fn write_settings(&mut self, generation: u32) -> Result<(), BpfError> {
         self.generation = generation;
-        let timeout = i32::try_from(self.options.established_timeout.as_millis()).unwrap_or(i32::MAX);
-        let CacheOptions { decapsulating_link, counts_bytes, .. } = self.options;
+        let millis = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX).cast_unsigned();
+        let CacheOptions { encapsulates, decapsulating_link, counts_bytes, .. } = self.options;
         let words = [
             generation,
-            timeout.cast_unsigned(),
+            millis(self.options.established_timeout),
+            millis(self.options.close_wait_timeout),
+            encapsulates.into(),
             decapsulating_link.unwrap_or(0),
             self.seed,
             counts_bytes.into(),

@@ -1,25 +1,40 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// Checks a packet's conntrack entry, and corrects the timeout of connections whose packets conntrack rarely sees.
+// Reads conntrack entries.
 
 #pragma once
 
-#include "flows.h"
+#include "packet.h"
 
-struct nf_ct_ext {
-	__u8 offset[1]; // the first extension is the helper (NF_CT_EXT_HELPER)
+struct nf_ct_ext;
+enum nf_ct_ext_id { NF_CT_EXT_HELPER, NF_CT_EXT_TSTAMP, NF_CT_EXT_TIMEOUT };
+
+union nf_inet_addr {
+	__u32 all[4];
 } from_btf;
 
-enum nf_ct_ext_id { NF_CT_EXT_TSTAMP };
+struct nf_conntrack_tuple {
+	struct nf_conntrack_man {
+		union nf_inet_addr u3;
+		union nf_conntrack_man_proto {
+			__u16 all;
+		} from_btf u;
+	} from_btf src;
+	struct {
+		union nf_inet_addr u3;
+		union {
+			__u16 all;
+		} from_btf u;
+	} from_btf dst;
+} from_btf;
 
 struct nf_conntrack_tuple_hash {
-	struct nf_conntrack_tuple {
-		struct nf_conntrack_man {
-			union nf_conntrack_man_proto {
-				__u16 all;
-			} from_btf u;
-		} from_btf src;
-	} from_btf tuple;
+	struct nf_conntrack_tuple tuple;
+} from_btf;
+
+struct ip_ct_tcp_state {
+	__u32 td_end, td_maxwin, td_maxack;
+	__u8 td_scale, flags;
 } from_btf;
 
 struct nf_conn {
@@ -28,8 +43,13 @@ struct nf_conn {
 	struct nf_ct_ext *ext;
 	union nf_conntrack_proto {
 		struct ip_ct_tcp {
-			__u8 state;
+			struct ip_ct_tcp_state seen[2];
+			__u8 state, last_dir, last_index;
+			__u32 last_end;
 		} from_btf tcp;
+		struct nf_ct_udp {
+			unsigned long stream_ts;
+		} from_btf udp;
 	} from_btf proto;
 } from_btf;
 
@@ -58,33 +78,12 @@ extern struct nf_conn *bpf_skb_ct_lookup(struct __sk_buff *skb, struct bpf_sock_
 extern int bpf_ct_change_timeout(struct nf_conn *connection, __u32 milliseconds) __attribute__((section(".ksyms")));
 extern void bpf_ct_release(struct nf_conn *connection) __attribute__((section(".ksyms")));
 
-// linux/netfilter/nf_conntrack_common.h and nf_conntrack_tcp.h
-enum { NFCT_INFOMASK = 7, IP_CT_NEW = 2, IP_CT_ESTABLISHED_REPLY = 3, IPS_ASSURED = 4, IPS_SEQ_ADJUST = 64 };
-enum { TCP_CONNTRACK_SYN_RECV = 2, TCP_CONNTRACK_ESTABLISHED = 3, BPF_F_CURRENT_NETNS = -1 };
+// linux/netfilter/nf_conntrack_common.h
+enum { NFCT_INFOMASK = 7, IP_CT_NEW = 2, IP_CT_ESTABLISHED_REPLY = 3, BPF_F_CURRENT_NETNS = -1 };
+enum { IPS_SEEN_REPLY = 2, IPS_ASSURED = 4, IPS_SEQ_ADJUST = 64 };
 
-// Returns the ID by which the flow log knows a connection (`connection_id` in bytes.rs), or 0 if it has no timestamp.
-always_inline __u64 identify(const struct nf_conn *connection)
-{
-	const __u8 *extensions = (const void *)connection->ext;
-	__u8 position = 0;
-	__u64 start = 0;
-	if (!has_kernel_constant(enum nf_ct_ext_id, NF_CT_EXT_TSTAMP))
-		return 0;
-	// The list of offsets is the first field of `nf_ct_ext`, and the start is the first of `nf_conn_tstamp`.
-	bpf_probe_read_kernel(&position, sizeof(position), extensions + kernel_constant(enum nf_ct_ext_id, NF_CT_EXT_TSTAMP));
-	if (position)
-		bpf_probe_read_kernel(&start, sizeof(start), extensions + position);
-	return start ? start ^ (__u64)be16(connection->tuplehash[0].tuple.src.u.all) << 48 : 0;
-}
-
-// Returns true if conntrack assigned the packet to the connection of `tuple`, in that direction, and the connection is open and
-// needs no helper. The kernel does not translate an invalid or untracked packet, so such a packet cannot stand for its flow.
-//
-// Also sets the timeout of an established TCP connection. Conntrack sees some data but not its acknowledgement, and would forget
-// the idle connection after five minutes (nf_conntrack_tcp_timeout_unacknowledged).
-//
-// If `action` is not NULL, records in it where the packet's bytes are counted.
-noinline int refresh_connection(struct __sk_buff *skb, const struct tuple *tuple, __u32 timeout_ms, struct action *action)
+// Returns the entry of a tuple, which the caller must release, and sets `is_reply` to the tuple's direction.
+always_inline struct nf_conn *find_connection(struct __sk_buff *skb, const struct tuple *tuple, __u32 *is_reply)
 {
 	struct bpf_ct_opts options = { .netns_id = BPF_F_CURRENT_NETNS, .l4proto = tuple->protocol };
 	struct bpf_sock_tuple key;
@@ -98,23 +97,61 @@ noinline int refresh_connection(struct __sk_buff *skb, const struct tuple *tuple
 		key.ipv4.dport = tuple->destination_port;
 		connection = bpf_skb_ct_lookup(skb, &key, sizeof(key.ipv4), &options, sizeof(options));
 	}
-	if (!connection)
-		return 0;
-	unsigned long attached = kernel_field((const struct sk_buff *)skb, _nfct), info = attached & NFCT_INFOMASK;
-	int is_cacheable = attached - info == (unsigned long)connection;
-	if (is_cacheable && tuple->protocol == TCP) {
-		__u8 state = connection->proto.tcp.state;
-		if (state == TCP_CONNTRACK_ESTABLISHED && connection->status & IPS_ASSURED)
-			bpf_ct_change_timeout(connection, timeout_ms);
-		else
-			is_cacheable = state == TCP_CONNTRACK_SYN_RECV && options.dir;
-	}
-	is_cacheable = is_cacheable && (options.dir ? info == IP_CT_ESTABLISHED_REPLY : info <= IP_CT_NEW) &&
-		       !(connection->status & IPS_SEQ_ADJUST) && !(connection->ext && connection->ext->offset[0]);
-	if (action) {
-		action->connection = settings.counts_bytes ? identify(connection) : 0;
-		action->is_reply = options.dir;
-	}
-	bpf_ct_release(connection);
-	return is_cacheable;
+	*is_reply = options.dir != 0;
+	return connection;
+}
+
+// The verifier accepts only constant offsets into an entry, so `direction` must be a constant.
+#define copy_tuple(to, connection, direction)                                                      \
+	do {                                                                                       \
+		_Pragma("unroll") for (int word = 0; word < 4; word++) {                           \
+			(to)->source[word] = (connection)->tuplehash[direction].tuple.src.u3.all[word];      \
+			(to)->destination[word] = (connection)->tuplehash[direction].tuple.dst.u3.all[word]; \
+		}                                                                                  \
+		(to)->source_port = (connection)->tuplehash[direction].tuple.src.u.all;            \
+		(to)->destination_port = (connection)->tuplehash[direction].tuple.dst.u.all;       \
+	} while (0)
+
+// Reads the tuples with which the client's packets and the server's arrive. `known` is any tuple of the connection.
+always_inline void read_tuples(const struct nf_conn *connection, const struct tuple *known, struct tuple tuples[2])
+{
+	tuples[0] = tuples[1] = *known;
+	copy_tuple(&tuples[0], connection, 0);
+	copy_tuple(&tuples[1], connection, 1);
+}
+
+// Returns the address of an extension of the entry, or NULL. The list of offsets is the first field of `nf_ct_ext`.
+#define extension_of(connection, name)                                                             \
+	({                                                                                         \
+		const __u8 *extensions = (const void *)(connection)->ext;                          \
+		__u8 position = 0;                                                                 \
+		if (has_kernel_constant(enum nf_ct_ext_id, name))                                  \
+			bpf_probe_read_kernel(&position, 1, extensions + kernel_constant(enum nf_ct_ext_id, name)); \
+		position ? extensions + position : NULL;                                           \
+	})
+
+// Returns the ID by which the flow log knows a connection (`connection_id` in bytes.rs), or 0 if it has no timestamp.
+always_inline __u64 identify(const struct nf_conn *connection)
+{
+	const void *timestamps = extension_of(connection, NF_CT_EXT_TSTAMP);
+	__u64 start = 0;
+	// The start is the first field of `nf_conn_tstamp`.
+	if (timestamps)
+		bpf_probe_read_kernel(&start, sizeof(start), timestamps);
+	return start ? start ^ (__u64)be16(connection->tuplehash[0].tuple.src.u.all) << 48 : 0;
+}
+
+// Returns true if conntrack must see every packet of the connection, because of a helper or a timeout policy.
+always_inline int needs_every_packet(const struct nf_conn *connection)
+{
+	return connection->status & IPS_SEQ_ADJUST || extension_of(connection, NF_CT_EXT_HELPER) ||
+	       extension_of(connection, NF_CT_EXT_TIMEOUT);
+}
+
+// Returns true if the next datagram makes conntrack treat the flow as a stream, which has a longer timeout
+// (net/netfilter/nf_conntrack_proto_udp.c, `nf_conntrack_udp_packet`).
+always_inline int becomes_stream(const struct nf_conn *connection)
+{
+	return (connection->status & (IPS_SEEN_REPLY | IPS_ASSURED)) == IPS_SEEN_REPLY &&
+	       (long)(bpf_jiffies64() - connection->proto.udp.stream_ts) > 0;
 }

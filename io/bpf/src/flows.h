@@ -14,10 +14,22 @@
 struct {
 	__u32 generation; // changes after each change of the node's network; 0 disables the cache
 	__u32 established_ms; // nf_conntrack_tcp_timeout_established
+	__u32 close_wait_ms; // nf_conntrack_tcp_timeout_close_wait
+	__u32 encapsulates; // 0 if only VXLAN devices may encapsulate
 	__u32 decapsulating_link; // the uplink's index, or 0 if only VXLAN devices may decapsulate
 	__u32 seed;
 	__u32 counts_bytes; // 1 while the flow log reads and frees `connection_bytes`
 } volatile settings SEC(".data.settings") = { 0 };
+
+// The number of ICMP messages that may have lowered a route's MTU. The kernel does not notify the agent of that.
+volatile __u32 mtu_changes;
+
+// Returns the number that all valid entries have, or 0 if the cache is disabled.
+always_inline __u32 current_generation(void)
+{
+	__u32 generation = settings.generation;
+	return generation ? generation + mtu_changes : 0;
+}
 
 enum { WAYS = 4, BUCKETS = 8192, ENTRIES = WAYS * BUCKETS, NO_SLOT = ENTRIES };
 
@@ -39,7 +51,8 @@ struct sender {
 // What the kernel did to a packet of the flow.
 struct action {
 	struct tuple tuple; // after NAT
-	__u64 first_learned, last_learned; // times of datagrams into a pod, until the flow has paused; otherwise 0
+	__u32 first_learned, last_learned; // times of datagrams into a pod in ns, until the flow has paused; otherwise 0
+	__u64 tracked_by; // the address of the conntrack entry
 	__u64 connection; // the key in `connection_bytes`, or 0
 	struct macs macs;
 	__u32 link, uplink;
@@ -78,7 +91,8 @@ struct {
 
 // A hint without a running lease records that the flow has been seen. Other flows may take its place.
 struct hint {
-	__u32 tag;
+	__u32 tag : 24;
+	__u32 packets : 8; // the number of packets that the kernel has forwarded, up to MIN_SEGMENTS
 	__u32 expires; // in ticks
 };
 
@@ -130,7 +144,7 @@ always_inline int locate(const struct tuple *tuple, struct place *place)
 		return 0;
 	place->bucket = index->buckets[bucket];
 	place->first_slot = bucket * WAYS;
-	place->tag = (__u32)(hash >> 19) | 1;
+	place->tag = (hash >> 27 & 0xffffff) | 1;
 	return 1;
 }
 
@@ -205,6 +219,7 @@ always_inline void store(__u32 slot, const struct flow *flow)
 // The values of `skb->tc_index`, which links the programs that one packet passes. The address of its sk_buff may change.
 enum {
 	CACHED = 1, // the cache has forwarded the packet
+	CHANGED_RESET = 2, // the reset has the sequence number that conntrack expects
 	OBSERVED = 0x4000, // the packet belongs to an `observation`; the lower bits are its number
 	PLAIN_VXLAN = 0x8000, // the packet arrived unencrypted on the uplink; the lower bits are those of the generation
 };
@@ -220,6 +235,7 @@ struct observation {
 	__u8 origin; // the `link_kind` of the link on which the packet arrived
 	__u8 is_to_tunnel;
 	__u32 slot;
+	__u32 size; // of the packet at its first egress
 	struct flow flow;
 };
 

@@ -5,15 +5,14 @@
 
 #pragma once
 
-#include "conntrack.h"
 #include "replay.h"
 
 enum link_kind { POD_LINK, TUNNEL_LINK, UPLINK };
 
-// Packets up to this size fit every path.
-enum { MIN_MAX_SIZE = 512 };
-// Conntrack has lost track of the sequence numbers and doubts every reset. This is its timeout for a closed connection.
-enum { RESET_TIMEOUT_MS = 10000 };
+// Packets up to this size fit every path, also with VXLAN's headers (`min_pmtu` is 552).
+enum { MIN_MAX_SIZE = 500 };
+// A TCP connection is cached once one end has sent this many segments. Shorter ones are not worth the agent's work.
+enum { MIN_SEGMENTS = 8 };
 // A TCP flow is cached only if the opposite direction has passed the cache within this time.
 enum { MAX_REVERSE_AGE = 3 * LEASE_TICKS };
 
@@ -35,7 +34,7 @@ noinline void observe(struct __sk_buff *skb, const struct packet *packet, enum l
 	if (!observation)
 		return;
 	struct flow *flow = &observation->flow;
-	flow->generation = settings.generation;
+	flow->generation = current_generation();
 	// The atomic operation is a full barrier: the generation is read before any rule evaluates the packet.
 	observation->number = OBSERVED | (__sync_fetch_and_add(&observation->count, 1) & (OBSERVED - 1));
 	observation->progress = AWAITS_EGRESS;
@@ -83,7 +82,7 @@ always_inline int replies_on_link(struct __sk_buff *skb, const struct packet *pa
 	__u32 slot = find_slot(&place);
 	const struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
 	return entry && age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < LEASE_TICKS &&
-	       entry->flow.from == skb->ifindex && entry->flow.generation == settings.generation;
+	       entry->flow.from == skb->ifindex && entry->flow.generation == current_generation();
 }
 
 // Returns true unless the packet may be a copy on the wrong port. A bridge floods a frame for an unknown MAC address to all
@@ -101,7 +100,7 @@ noinline int leads_to_receiver(struct __sk_buff *skb, const struct packet *packe
 always_inline void note_datagram(__u32 slot, struct action *action)
 {
 	const struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
-	__u64 now = bpf_ktime_get_ns();
+	__u32 now = bpf_ktime_get_ns();
 	int is_waiting = entry && now - entry->flow.action.last_learned < MAX_WAIT_NS;
 	action->first_learned = is_waiting ? entry->flow.action.first_learned : now;
 	action->last_learned = now;
@@ -113,6 +112,7 @@ noinline void record(struct __sk_buff *skb, struct observation *observation, con
 	struct flow *flow = &observation->flow;
 	struct action *action = &flow->action;
 	const struct tuple *before = &flow->signature.tuple, *after = &packet->signature.tuple;
+	observation->size = packet->size;
 	flow->max_size = packet->size > MIN_MAX_SIZE ? packet->size : MIN_MAX_SIZE;
 	action->tuple = *after;
 	action->macs = packet->signature.macs;
@@ -129,38 +129,66 @@ noinline void record(struct __sk_buff *skb, struct observation *observation, con
 	store(observation->slot, flow);
 	observation->progress = LEARNED;
 	// Encapsulating in BPF would skip a qdisc on the VXLAN device.
-	observation->is_to_tunnel = kind == TUNNEL_LINK && !has_qdisc(skb);
+	observation->is_to_tunnel = kind == TUNNEL_LINK && settings.encapsulates && !has_qdisc(skb);
 	if (kind == TUNNEL_LINK)
 		skb->tc_index = observation->number;
 }
 
-// Handles the observed packet at the egress. `has_reverse` is true if the opposite direction of a TCP flow passes the cache.
+// Returns true if conntrack has assigned the observed packet to the connection of its tuple, and need not see the following
+// packets. The kernel does not translate an invalid or untracked packet, so such a packet cannot stand for its flow.
+noinline int check_connection(struct __sk_buff *skb, struct flow *flow, const struct packet *packet)
+{
+	__u32 is_reply;
+	struct nf_conn *connection = find_connection(skb, &flow->signature.tuple, &is_reply);
+	if (!connection)
+		return 0;
+	unsigned long attached = kernel_field((const struct sk_buff *)skb, _nfct), info = attached & NFCT_INFOMASK;
+	int is_cacheable = attached - info == (unsigned long)connection &&
+			   (is_reply ? info == IP_CT_ESTABLISHED_REPLY : info <= IP_CT_NEW) && !needs_every_packet(connection);
+	if (is_cacheable && packet->signature.tuple.protocol == TCP)
+		is_cacheable = is_established(connection) && adopt(connection, is_reply, packet);
+	flow->action.tracked_by = attached & ~(unsigned long)NFCT_INFOMASK;
+	flow->action.connection = settings.counts_bytes ? identify(connection) : 0;
+	flow->action.is_reply = is_reply;
+	bpf_ct_release(connection);
+	return is_cacheable;
+}
+
+// Returns true if the opposite direction of a packet's flow has passed the cache recently.
+noinline int has_reverse(const struct packet *packet)
+{
+	struct tuple reversed;
+	struct place place;
+	reverse(&packet->signature.tuple, &reversed);
+	if (!locate(&reversed, &place))
+		return 0;
+	__u32 slot = find_slot(&place);
+	return slot != NO_SLOT && age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < MAX_REVERSE_AGE;
+}
+
+// Handles the observed packet at the egress. `was_cached` is true for a TCP connection whose entry is relaxed already.
 noinline void learn(struct __sk_buff *skb, struct observation *observation, const struct packet *packet, enum link_kind kind,
-		    int has_reverse)
+		    int was_cached)
 {
 	struct flow *flow = &observation->flow;
 	const struct signature *before = &flow->signature, *after = &packet->signature;
 	struct place place;
 	// The cache repeats only forwarding and NAT. A rule that changes the DSCP, for example, keeps its flow out.
-	if (!flow->generation || (__u8)(before->ttl - after->ttl) > 1 || before->dscp != after->dscp ||
+	if (packet->control || !flow->generation || (__u8)(before->ttl - after->ttl) > 1 || before->dscp != after->dscp ||
 	    before->tuple.protocol != after->tuple.protocol || before->tuple.is_ipv6 != after->tuple.is_ipv6 ||
 	    !locate(&before->tuple, &place))
 		return;
-	// Single datagrams, such as DNS queries, get no entry. A TCP flow gets none if its opposite direction takes other links,
-	// because nothing could correct the timeout after those packets.
-	int is_wanted = before->tuple.protocol == UDP ? find_slot(&place) != NO_SLOT : has_reverse;
-	// The SYN-ACK is recorded, which makes up for the cost of these programs in a short connection.
-	int is_open = !packet->control || packet->control == SYN;
-	int is_cacheable = is_open && (is_wanted || (!packet->control && before->tuple.protocol == TCP)) &&
-			   refresh_connection(skb, &before->tuple, settings.established_ms, &flow->action);
 	__u64 now = bpf_ktime_get_coarse_ns();
 	__u32 slot = claim_slot(&place, now);
 	if (slot == NO_SLOT)
 		return;
 	struct hint *hint = hint_of(&place, slot);
-	hint->tag = place.tag;
-	hint->expires = now >> TICK_SHIFT;
-	if (!is_wanted || !is_cacheable || !leads_to_receiver(skb, packet, kind))
+	__u32 packets = hint->tag == place.tag ? hint->packets + (hint->packets < MIN_SEGMENTS) : 1;
+	*hint = (struct hint){ place.tag, packets, now >> TICK_SHIFT };
+	// Single datagrams, such as DNS queries, get no entry. A TCP flow gets none if its opposite direction takes other links,
+	// because nothing could follow the sequence numbers of those packets.
+	int is_wanted = before->tuple.protocol == UDP ? packets > 1 : (was_cached || packets >= MIN_SEGMENTS) && has_reverse(packet);
+	if (!is_wanted || !check_connection(skb, flow, packet) || !leads_to_receiver(skb, packet, kind))
 		return;
 	observation->slot = slot;
 	flow->expires = now + LEASE_NS;
@@ -194,6 +222,9 @@ noinline void learn_encapsulation(struct __sk_buff *skb, struct observation *obs
 			forget(observation);
 		return;
 	}
+	// The kernel has split the packet. It may have fragmented all segments but this short last one.
+	if (inner.size != observation->size)
+		return;
 	action->outer_eth = *((const struct ethhdr *)outer - 1);
 	action->outer = *outer;
 	action->outer.ip.tos &= ~ECN;
@@ -205,26 +236,6 @@ noinline void learn_encapsulation(struct __sk_buff *skb, struct observation *obs
 	action->priority = skb->priority;
 	action->delivery = ENCAPSULATED;
 	store(observation->slot, &observation->flow);
-}
-
-// Keeps conntrack right for the opposite direction of a TCP packet. Returns true if that direction has passed the cache recently.
-noinline int update_reverse(struct __sk_buff *skb, const struct packet *packet, int is_observed)
-{
-	struct tuple reversed;
-	struct place place;
-	reverse(&packet->signature.tuple, &reversed);
-	if (!locate(&reversed, &place))
-		return 0;
-	__u32 slot = find_slot(&place);
-	if (slot == NO_SLOT)
-		return 0;
-	// Conntrack must see the end of a connection in both directions.
-	if (packet->control)
-		expire(&place, slot);
-	// `learn` sets the timeout for observed packets. Others arrive on links without the cache, also while the agent restarts.
-	if (packet->control & RST || (!packet->control && !is_observed))
-		refresh_connection(skb, &reversed, packet->control ? RESET_TIMEOUT_MS : settings.established_ms, NULL);
-	return age_of(hint_of(&place, slot), bpf_ktime_get_coarse_ns()) < MAX_REVERSE_AGE;
 }
 
 // Handles any packet at the egress of a link.
@@ -248,16 +259,14 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 	}
 	if (is_observed)
 		observation->progress = FINISHED;
-	// The cache forwards only pods' traffic, not what the node routes for others.
-	if (is_observed && kind == UPLINK && observation->origin == UPLINK)
-		return;
 	struct packet packet = {};
 	if (!parse(skb, 0, &packet))
 		return;
-	int has_reverse = packet.signature.tuple.protocol == TCP && update_reverse(skb, &packet, is_observed);
+	int was_cached = packet.signature.tuple.protocol == TCP && finish_segment(skb, &packet, number);
 	// `observe` has counted the packets that pods send.
 	if (kind == POD_LINK && !(is_observed && observation->origin == POD_LINK))
 		observation->misses++;
-	if (is_observed)
-		learn(skb, observation, &packet, kind, has_reverse);
+	// The cache forwards only pods' traffic, not what the node routes for others.
+	if (is_observed && !(kind == UPLINK && observation->origin == UPLINK))
+		learn(skb, observation, &packet, kind, was_cached);
 }

@@ -7,6 +7,7 @@
 mod bytes;
 mod cache;
 mod classifier;
+mod connections;
 mod keys;
 mod maps;
 mod pins;
@@ -23,8 +24,9 @@ use tartan_dataplane::ElementValue;
 use thiserror::Error;
 
 pub use crate::bytes::{CachedBytes, connection_id};
-pub use crate::cache::{CacheOptions, CacheUsage, FlowCache, LinkRole};
+pub use crate::cache::{CacheOptions, CacheUsage, FlowCache, LinkRole, SharedMaps};
 pub use crate::classifier::{Classifier, Hook, Slot};
+pub use crate::connections::{Ends, FollowedConnections, RelaxRequests, RequestReader};
 pub use crate::maps::Denied;
 use crate::maps::{DENIED, Maps};
 pub use crate::pins::{FOLDER, Pins};

@@ -45,8 +45,16 @@ struct signature {
 	__u16 zero;
 };
 
+// The fields of a TCP header, in host byte order.
+struct segment {
+	__u32 sequence, end, ack;
+	__u16 window;
+	__u16 offset; // of the header in the frame
+};
+
 struct packet {
 	struct signature signature;
+	struct segment segment;
 	__u32 size; // of the IP packet; with segmentation offload, of each segment
 	__u8 ecn;
 	__u8 control; // TCP's flags FIN, SYN and RST, and ACK if that flag is missing; 0 within an open connection
@@ -64,17 +72,22 @@ always_inline void *linear(struct __sk_buff *skb, const __u32 length)
 	return data + length <= end ? data : NULL;
 }
 
-// Moves the headers of the frame at offset `at` into the linear part, because some drivers leave them in pages. TCP's payload
-// stays in its pages: pulling any of it would copy the packet's head.
-always_inline void pull_headers(struct __sk_buff *skb, const __u32 at)
+// Moves the headers of the IP packet at offset `at` into the linear part, because some drivers leave them in pages. TCP's
+// payload stays in its pages: pulling any of it would copy the packet's head.
+always_inline void pull_ip_headers(struct __sk_buff *skb, const __u32 at, int is_ipv4)
 {
-	void *data = linear(skb, at + ETH_SIZE);
-	int is_ipv4 = data && ((struct ethhdr *)(data + at))->h_proto == be16(ETH_P_IP);
-	const __u32 end_ipv4 = at + ETH_SIZE + IPV4_SIZE + TCP_SIZE, end_ipv6 = at + ETH_SIZE + IPV6_SIZE + TCP_SIZE;
+	const __u32 end_ipv4 = at + IPV4_SIZE + TCP_SIZE, end_ipv6 = at + IPV6_SIZE + TCP_SIZE;
 	if (is_ipv4 ? linear(skb, end_ipv4) : linear(skb, end_ipv6))
 		return;
 	__u32 end = is_ipv4 ? end_ipv4 : end_ipv6;
 	bpf_skb_pull_data(skb, skb->len < end ? skb->len : end);
+}
+
+// Moves the headers of the Ethernet frame at offset `at` into the linear part.
+always_inline void pull_headers(struct __sk_buff *skb, const __u32 at)
+{
+	void *data = linear(skb, at + ETH_SIZE);
+	pull_ip_headers(skb, at + ETH_SIZE, data && ((struct ethhdr *)(data + at))->h_proto == be16(ETH_P_IP));
 }
 
 always_inline int is_whole_ipv4(const struct iphdr *ip)
@@ -98,8 +111,9 @@ always_inline const struct vxlan_headers *vxlan_headers_of(struct __sk_buff *skb
 	return is_vxlan(headers) ? headers : NULL;
 }
 
-// Reads the TCP or UDP header at offset `at`. `ip_size` is the size of the IP header before it.
-always_inline int parse_transport(struct __sk_buff *skb, const __u32 at, const __u32 ip_size, struct packet *packet)
+// Reads the TCP or UDP header at offset `at`. `ip_size` is the size of the IP header before it, and `length` is the length of
+// its payload according to that header. Unlike the frame's length, that excludes Ethernet's padding. It is 0 for BIG TCP.
+always_inline int parse_transport(struct __sk_buff *skb, const __u32 at, const __u32 ip_size, __u32 length, struct packet *packet)
 {
 	struct tuple *tuple = &packet->signature.tuple;
 	__u32 header_size = UDP_SIZE;
@@ -107,8 +121,14 @@ always_inline int parse_transport(struct __sk_buff *skb, const __u32 at, const _
 	if (tuple->protocol == TCP) {
 		if (!(data = linear(skb, at + TCP_SIZE)))
 			return 0;
+		struct segment *segment = &packet->segment;
 		header_size = (data[at + 12] >> 4) * 4;
 		packet->control = (data[at + 13] & (FIN | SYN | RST | ACK)) ^ ACK;
+		segment->sequence = be32(*(const __u32 *)(data + at + 4));
+		segment->end = segment->sequence + (length ?: skb->len - at) - header_size + (packet->control & FIN);
+		segment->ack = be32(*(const __u32 *)(data + at + 8));
+		segment->window = be16(*(const __u16 *)(data + at + 14));
+		segment->offset = at;
 	} else if (tuple->protocol != UDP) {
 		return 0;
 	} else if (skb->len >= at + UDP_SIZE + 4) {
@@ -118,26 +138,24 @@ always_inline int parse_transport(struct __sk_buff *skb, const __u32 at, const _
 	} else if (!(data = linear(skb, at + UDP_SIZE))) {
 		return 0;
 	}
+	// Only the outer checksum of VXLAN protects a datagram without its own, and the cache neither writes nor verifies that.
+	if (tuple->protocol == UDP && !*(const __u16 *)(data + at + 6))
+		return 0;
 	*(__u32 *)&tuple->source_port = *(const __u32 *)(data + at);
-	__u32 segment = skb->gso_size;
-	packet->size = ip_size + (segment ? header_size + segment : skb->len - at);
+	__u32 segment_size = skb->gso_size;
+	packet->size = ip_size + (segment_size ? header_size + segment_size : skb->len - at);
 	return 1;
 }
 
-// Reads the frame at offset `at` into `packet`, which must be zeroed. Returns false if the cache cannot forward it.
-always_inline int parse(struct __sk_buff *skb, const __u32 at, struct packet *packet)
+// Reads the IP packet at offset `at` into `packet`, which must be zeroed. Returns false if the cache cannot forward it.
+always_inline int parse_ip(struct __sk_buff *skb, const __u32 at, __u16 protocol, struct packet *packet)
 {
 	struct signature *signature = &packet->signature;
-	const __u32 l3 = at + ETH_SIZE;
-	const void *data = linear(skb, l3 + IPV4_SIZE);
-	if (!data || skb->vlan_present)
-		return 0;
-	const struct ethhdr *eth = data + at;
-	if (eth->h_dest[0] & 1)
-		return 0;
-	signature->macs = *(const struct macs *)eth;
-	if (eth->h_proto == be16(ETH_P_IP)) {
-		const struct iphdr *ip = data + l3;
+	const void *data;
+	if (protocol == be16(ETH_P_IP)) {
+		if (!(data = linear(skb, at + IPV4_SIZE)))
+			return 0;
+		const struct iphdr *ip = data + at;
 		if (!is_whole_ipv4(ip))
 			return 0;
 		signature->tuple.source[0] = ip->saddr;
@@ -146,11 +164,11 @@ always_inline int parse(struct __sk_buff *skb, const __u32 at, struct packet *pa
 		signature->ttl = ip->ttl;
 		signature->dscp = ip->tos & ~ECN;
 		packet->ecn = ip->tos & ECN;
-		return parse_transport(skb, l3 + IPV4_SIZE, IPV4_SIZE, packet);
+		return parse_transport(skb, at + IPV4_SIZE, IPV4_SIZE, ip->tot_len ? be16(ip->tot_len) - IPV4_SIZE : 0, packet);
 	}
-	if (eth->h_proto != be16(ETH_P_IPV6) || !(data = linear(skb, l3 + IPV6_SIZE)))
+	if (protocol != be16(ETH_P_IPV6) || !(data = linear(skb, at + IPV6_SIZE)))
 		return 0;
-	const struct ipv6hdr *ip = data + l3;
+	const struct ipv6hdr *ip = data + at;
 	__u8 traffic_class = be32(ip->version_class_flow) >> 20;
 	__builtin_memcpy(signature->tuple.source, &ip->saddr, 32);
 	signature->tuple.protocol = ip->nexthdr;
@@ -158,7 +176,34 @@ always_inline int parse(struct __sk_buff *skb, const __u32 at, struct packet *pa
 	signature->ttl = ip->hop_limit;
 	signature->dscp = traffic_class & ~ECN;
 	packet->ecn = traffic_class & ECN;
-	return parse_transport(skb, l3 + IPV6_SIZE, IPV6_SIZE, packet);
+	return parse_transport(skb, at + IPV6_SIZE, IPV6_SIZE, be16(ip->payload_len), packet);
+}
+
+// Reads the Ethernet frame at offset `at` in the same way.
+always_inline int parse(struct __sk_buff *skb, const __u32 at, struct packet *packet)
+{
+	const void *data = linear(skb, at + ETH_SIZE);
+	if (!data || skb->vlan_present)
+		return 0;
+	const struct ethhdr *eth = data + at;
+	if (eth->h_dest[0] & 1)
+		return 0;
+	packet->signature.macs = *(const struct macs *)eth;
+	return parse_ip(skb, at + ETH_SIZE, eth->h_proto, packet);
+}
+
+// Returns true for ICMP's "fragmentation needed" and "packet too big", after which the kernel lowers a route's MTU.
+always_inline int reports_small_mtu(struct __sk_buff *skb)
+{
+	enum { DESTINATION_UNREACHABLE = 3, FRAGMENTATION_NEEDED = 4, PACKET_TOO_BIG = 2 };
+	const __u8 *data = linear(skb, ETH_SIZE + IPV6_SIZE + 1);
+	if (!data)
+		return 0;
+	const __u8 *ip = data + ETH_SIZE;
+	if (skb->protocol == be16(ETH_P_IPV6))
+		return ((const struct ipv6hdr *)ip)->nexthdr == ICMPV6 && ip[IPV6_SIZE] == PACKET_TOO_BIG;
+	return skb->protocol == be16(ETH_P_IP) && ((const struct iphdr *)ip)->protocol == ICMP &&
+	       ip[IPV4_SIZE] == DESTINATION_UNREACHABLE && ip[IPV4_SIZE + 1] == FRAGMENTATION_NEEDED;
 }
 
 always_inline void reverse(const struct tuple *tuple, struct tuple *reversed)

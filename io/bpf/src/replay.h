@@ -4,11 +4,34 @@
 
 #pragma once
 
-#include "flows.h"
+#include "tcp.h"
 
 // A datagram that the kernel delivers to a pod waits in queues, and a cached one would overtake it. A UDP flow therefore
 // moves to the cache only in a pause, or after MAX_WAIT_NS.
 enum { PAUSE_NS = 100000, MAX_WAIT_NS = 10000000 };
+
+// Returns true if a flow still has the conntrack entry that its action was learned from, and conntrack need not see the packet.
+// The kernel reuses the memory of a deleted entry at once, so the direction and the NAT are compared, too.
+noinline int is_still_tracked(struct __sk_buff *skb, const struct packet *packet, const struct action *action)
+{
+	struct tuple tuples[2], answer;
+	__u32 is_reply;
+	struct nf_conn *connection = find_connection(skb, &packet->signature.tuple, &is_reply);
+	if (!connection)
+		return 0;
+	read_tuples(connection, &packet->signature.tuple, tuples);
+	reverse(&action->tuple, &answer);
+	int is_valid = (__u64)connection == action->tracked_by && is_reply == action->is_reply &&
+		       (is_reply ? are_equal(&tuples[0], &answer) : are_equal(&tuples[1], &answer));
+	if (is_valid && answer.protocol == TCP) {
+		struct sequences *known = bpf_map_lookup_elem(&sequences_v1, &tuples[0]);
+		is_valid = known && is_established(connection) && is_relaxed(connection) && follow(known, is_reply, packet);
+	} else if (is_valid) {
+		is_valid = !becomes_stream(connection);
+	}
+	bpf_ct_release(connection);
+	return is_valid;
+}
 
 // Copies the action for a packet, and returns false if the cache has none. `sender` is set for a packet that is still
 // encapsulated.
@@ -16,24 +39,20 @@ always_inline int find_action(struct __sk_buff *skb, const struct packet *packet
 			      struct action *action)
 {
 	struct place place;
-	if (!locate(&packet->signature.tuple, &place))
+	// Conntrack must see all packets that open or close a connection.
+	if (packet->control || !locate(&packet->signature.tuple, &place))
 		return 0;
 	__u32 slot = find_slot(&place);
 	if (slot == NO_SLOT)
 		return 0;
-	// Conntrack must see all packets that open or close a connection.
-	if (packet->control) {
-		expire(&place, slot);
-		return 0;
-	}
 	__u64 now = bpf_ktime_get_coarse_ns();
 	struct entry *entry = bpf_map_lookup_elem(&entries, &slot);
 	if (!entry || age_of(hint_of(&place, slot), now) >= LEASE_TICKS)
 		return 0;
 	struct flow *flow = &entry->flow;
-	__u32 from = skb->ifindex, segments = skb->gso_segs;
+	__u32 from = skb->ifindex, segments = skb->gso_segs, generation = current_generation();
 	bpf_spin_lock(&entry->lock);
-	if (flow->generation != settings.generation || now >= flow->expires || packet->size > flow->max_size ||
+	if (flow->generation != generation || now >= flow->expires || packet->size > flow->max_size ||
 	    !are_equal(&flow->signature, &packet->signature) ||
 	    !(sender ? are_equal(&flow->sender, sender) && flow->action.delivery == INTO_POD : flow->from == from)) {
 		bpf_spin_unlock(&entry->lock);
@@ -43,13 +62,13 @@ always_inline int find_action(struct __sk_buff *skb, const struct packet *packet
 	flow->action.next_id += segments ?: 1;
 	bpf_spin_unlock(&entry->lock);
 	if (action->last_learned) {
-		now = bpf_ktime_get_ns();
-		if (now - action->last_learned < PAUSE_NS && now - action->first_learned < MAX_WAIT_NS)
+		__u32 time = bpf_ktime_get_ns();
+		if (time - action->last_learned < PAUSE_NS && time - action->first_learned < MAX_WAIT_NS)
 			return 0;
 		// If another flow has taken the entry meanwhile, it only skips its own pause.
 		flow->action.last_learned = 0;
 	}
-	return 1;
+	return is_still_tracked(skb, packet, action);
 }
 
 always_inline int rewrite_ipv4(struct __sk_buff *skb, const __u32 l3, const struct action *action, int is_congested)

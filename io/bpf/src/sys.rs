@@ -1,4 +1,4 @@
-//! System calls that libbpf-rs does not wrap: programs at tcx (Linux 6.6, kernel/bpf/tcx.c), and their names.
+//! System calls that libbpf-rs does not wrap: programs at tcx (Linux 6.6, kernel/bpf/tcx.c), and their names and maps.
 
 use std::io;
 use std::mem::{size_of, zeroed};
@@ -12,6 +12,8 @@ use libbpf_rs::libbpf_sys::{
 
 /// The most programs that a link can have at tcx (`BPF_MPROG_MAX`).
 const MAX_PROGRAMS: u32 = 64;
+/// Maximum number of maps that a program can use (`MAX_USED_MAPS`).
+const MAX_MAPS: u32 = 64;
 
 /// Returns the ids of the programs at tcx of a link's ingress.
 ///
@@ -59,6 +61,18 @@ pub(crate) fn has_name(program: BorrowedFd<'_>, name: &str) -> bool {
     let answer = unsafe { bpf_prog_get_info_by_fd(program.as_raw_fd(), &raw mut info, &raw mut length) };
     let found = info.name.iter().flat_map(|letter| letter.to_ne_bytes()).take_while(|letter| *letter != 0);
     answer == 0 && found.eq(name.bytes())
+}
+
+/// Returns the IDs of the maps that a program uses, or none if they cannot be read.
+pub(crate) fn maps_of(program: BorrowedFd<'_>) -> Vec<u32> {
+    let mut ids = [0_u32; MAX_MAPS as usize];
+    // SAFETY: the struct consists of numbers and pointers, for which zero is a valid value.
+    let mut info: bpf_prog_info = unsafe { zeroed() };
+    (info.map_ids, info.nr_map_ids) = (ids.as_mut_ptr() as u64, MAX_MAPS);
+    let mut length = size_of::<bpf_prog_info>() as u32;
+    // SAFETY: the kernel writes at most `length` bytes and `nr_map_ids` IDs, for which the array has room.
+    let answer = unsafe { bpf_prog_get_info_by_fd(program.as_raw_fd(), &raw mut info, &raw mut length) };
+    ids.into_iter().take(if answer == 0 { info.nr_map_ids as usize } else { 0 }).collect()
 }
 
 /// Converts an answer of libbpf, which reports an error as a negative errno.

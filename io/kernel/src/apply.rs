@@ -80,13 +80,15 @@ impl Kernel {
         answers
     }
 
-    /// Gives new VXLAN devices the flow cache's qdisc before routes lead to them. Adding it later would drop packets.
+    /// Gives new tunnel devices the flow cache's qdisc before routes lead to them. Adding it later would drop packets.
     fn prepare_new_tunnels(&mut self, steps: &[Step]) {
         if !self.fast_path.is_loaded() {
             return;
         }
         let names = steps.iter().filter_map(|step| match step {
-            Step::Create { row: Row::Link(Link { name, kind: LinkKind::Vxlan { .. }, .. }) } => Some(name),
+            Step::Create {
+                row: Row::Link(Link { name, kind: LinkKind::Vxlan { .. } | LinkKind::Tun, .. }),
+            } => Some(name),
             _ => None,
         });
         let LinksByName(tunnels) = self.find_links(names);

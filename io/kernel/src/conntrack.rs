@@ -3,9 +3,12 @@
 //! Message types and attributes are from linux/netfilter/nfnetlink_conntrack.h.
 
 mod events;
+mod sweep;
 mod table;
+mod windows;
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::BorrowedFd;
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR,
@@ -17,7 +20,9 @@ use tartan_dataplane::Connection;
 use tartan_dataplane::policy::{Epoch, MARK_MASK};
 
 pub use events::{ConnectionEvents, FlowLogError};
+pub use sweep::{Cutoff, Sweep};
 pub use table::ConnectionTable;
+pub(crate) use windows::Outdated;
 
 use crate::buffers;
 use crate::rtnl::{self, MAX_DATAGRAM_LEN, Message, Messages, ack_result};
@@ -38,6 +43,7 @@ const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMEOUT: u16 = 7;
 const CTA_MARK: u16 = 8;
+const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_MARK_MASK: u16 = 21;
 
@@ -197,6 +203,14 @@ pub(crate) struct Conntrack {
 }
 
 impl Conntrack {
+    /// Opens the socket in a network namespace, or in the calling thread's if there is none.
+    ///
+    /// # Errors
+    /// Fails like [`Conntrack::open`], or if the namespace cannot be entered.
+    pub(crate) fn open_in(netns: Option<BorrowedFd<'_>>) -> Result<Conntrack, KernelError> {
+        netns.map_or_else(Conntrack::open, |netns| crate::netns::run_in(netns, Conntrack::open)?)
+    }
+
     /// # Errors
     /// Fails if the kernel lacks netfilter netlink.
     pub(crate) fn open() -> Result<Conntrack, KernelError> {
@@ -227,9 +241,7 @@ impl Conntrack {
         };
         let marked = self.find(&filter, &|message| conntrack_key(message, &has_mark))?;
         let unmark = |attributes: Attributes| attributes.number(CTA_MARK, 0).number(CTA_MARK_MASK, MARK_MASK);
-        marked
-            .chunks(REQUESTS_PER_SEND)
-            .try_for_each(|batch| self.send(IPCTNL_MSG_CT_NEW, batch, &unmark))?;
+        self.send(IPCTNL_MSG_CT_NEW, &marked, &unmark)?;
         Ok(marked.len())
     }
 
@@ -243,9 +255,7 @@ impl Conntrack {
     ) -> Result<(), KernelError> {
         let matches_flow = |body: &[u8]| Flow::read(body).is_some_and(should_delete);
         let found = self.find(&Attributes::default(), &|message| conntrack_key(message, &matches_flow))?;
-        found
-            .chunks(REQUESTS_PER_SEND)
-            .try_for_each(|batch| self.send(IPCTNL_MSG_CT_DELETE, batch, &|attributes| attributes))
+        self.send(IPCTNL_MSG_CT_DELETE, &found, &|attributes| attributes)
     }
 
     /// Returns the active TCP and UDP connections, with the real client and server addresses regardless of NAT.
@@ -262,17 +272,35 @@ impl Conntrack {
         client: &SocketAddr,
         server: &SocketAddr,
     ) -> Result<Option<IpAddr>, KernelError> {
+        let source = |body: &[u8]| Some(parse_tuple(wire::find(body, CTA_TUPLE_ORIG)?)?.0.ip());
+        self.get(CTA_TUPLE_REPLY, [server, client], source)
+    }
+
+    /// Returns true if a TCP connection has an entry, and has not ended in both directions. The ends are those before NAT.
+    ///
+    /// # Errors
+    /// Fails if the lookup fails.
+    pub(crate) fn is_open(&mut self, [client, server]: [SocketAddr; 2]) -> Result<bool, KernelError> {
+        Ok(self.get(CTA_TUPLE_ORIG, [&client, &server], in_use)?.is_some())
+    }
+
+    /// Looks up a TCP connection by one of its tuples, and parses its entry with `read`.
+    fn get<T>(
+        &mut self,
+        direction: u16,
+        [from, to]: [&SocketAddr; 2],
+        read: impl FnOnce(&[u8]) -> Option<T>,
+    ) -> Result<Option<T>, KernelError> {
         let mut bytes = Vec::new();
-        let reply_tuple = Attributes::default().nested(CTA_TUPLE_REPLY, tuple(server, client));
-        self.append(&mut bytes, IPCTNL_MSG_CT_GET, 0, family(client), &reply_tuple);
+        let key = Attributes::default().nested(direction, tuple(from, to));
+        self.append(&mut bytes, IPCTNL_MSG_CT_GET, 0, family(from), &key);
         self.socket.send(&bytes, 0).map_err(KernelError::Io)?;
         loop {
             rtnl::receive(&self.socket, &mut self.buffer, 0).map_err(KernelError::Io)?;
             let mut messages = Messages(&self.buffer);
             let Some(message) = messages.find(|message| message.sequence == self.sequence) else { continue };
             if message.kind != NLMSG_ERROR {
-                let tuple = message.payload.get(4..).and_then(|body| wire::find(body, CTA_TUPLE_ORIG));
-                return Ok(tuple.and_then(parse_tuple).map(|(source, ..)| source.ip()));
+                return Ok(message.payload.get(4..).and_then(read));
             }
             return match ack_result(&message) {
                 Err(source) if source.errno != libc::ENOENT => Err(refused("look up", source)),
@@ -317,6 +345,15 @@ impl Conntrack {
 
     /// Sends one request of type `kind` per connection. `finish` appends further attributes to each connection's key.
     fn send(
+        &mut self,
+        kind: u16,
+        connections: &[ConntrackKey],
+        finish: &dyn Fn(Attributes) -> Attributes,
+    ) -> Result<(), KernelError> {
+        connections.chunks(REQUESTS_PER_SEND).try_for_each(|batch| self.send_batch(kind, batch, finish))
+    }
+
+    fn send_batch(
         &mut self,
         kind: u16,
         connections: &[ConntrackKey],
@@ -451,7 +488,8 @@ fn conntrack_key(message: &Message<'_>, is_wanted: &dyn Fn(&[u8]) -> bool) -> Op
     let body = message.payload.get(4..).filter(|body| is_wanted(body))?;
     let tuple = wire::find(body, CTA_TUPLE_ORIG)?;
     let attributes = Attributes::default().nested_bytes(CTA_TUPLE_ORIG, tuple);
-    let zone = wire::find(body, CTA_ZONE);
-    let attributes = zone.into_iter().fold(attributes, |attributes, zone| attributes.bytes(CTA_ZONE, zone));
+    // With the ID, a deletion spares a later connection that has the same tuple.
+    let details = [CTA_ZONE, CTA_ID].into_iter().filter_map(|kind| Some((kind, wire::find(body, kind)?)));
+    let attributes = details.fold(attributes, |attributes, (kind, value)| attributes.bytes(kind, value));
     Some(ConntrackKey { family: message.byte(0), attributes })
 }

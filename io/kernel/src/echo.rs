@@ -3,10 +3,11 @@
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{IpAddr, SocketAddrV4, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, SocketAddrV6, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use etherparse::PacketBuilder;
 use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockProtocol, SockType,
@@ -14,7 +15,7 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 use nix::time::{ClockId, clock_gettime};
-use tartan_model::{Family, IfName};
+use tartan_model::{Family, IfName, Mac};
 
 use crate::{KernelError, netns, sys};
 
@@ -39,6 +40,56 @@ pub struct IcmpMessage {
     pub message: Vec<u8>,
     /// When the kernel received it. For a request, when it was read.
     pub received: Instant,
+}
+
+/// An echo request in VXLAN without an outer UDP checksum, as the flow cache sends pods' packets.
+#[derive(Debug, Clone, Copy)]
+pub struct VxlanEcho<'a> {
+    /// The outer source address.
+    pub source: Ipv4Addr,
+    /// The outer destination address and port.
+    pub destination: SocketAddrV4,
+    pub vni: u32,
+    /// The inner source and destination MAC addresses.
+    pub macs: [Mac; 2],
+    /// The inner source and destination IP addresses.
+    pub addresses: [IpAddr; 2],
+    /// The ICMP message. Its type and checksum are replaced.
+    pub message: &'a [u8],
+}
+
+impl VxlanEcho<'_> {
+    /// Sends the request from the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// Fails if there is no route.
+    pub fn send(&self) -> io::Result<()> {
+        let socket = UdpSocket::bind((self.source, 0))?;
+        socket.set_nonblocking(true)?;
+        sys::set_int(socket.as_fd(), libc::SOL_SOCKET, libc::SO_NO_CHECK, 1)?;
+        socket.send_to(&self.encode().ok_or(io::ErrorKind::InvalidInput)?, self.destination).map(drop)
+    }
+
+    /// Returns the UDP payload (RFC 7348, section 5).
+    fn encode(&self) -> Option<Vec<u8>> {
+        const TTL: u8 = 64;
+        let ([_, _, _, _, a, b, c, d], payload) = self.message.split_first_chunk()?;
+        let (id, sequence) = (u16::from_be_bytes([*a, *b]), u16::from_be_bytes([*c, *d]));
+        let mut bytes = [[8, 0, 0, 0], (self.vni << 8).to_be_bytes()].concat();
+        let frame = PacketBuilder::ethernet2(self.macs[0].bytes(), self.macs[1].bytes());
+        let written = match self.addresses {
+            [IpAddr::V4(from), IpAddr::V4(to)] => frame
+                .ipv4(from.octets(), to.octets(), TTL)
+                .icmpv4_echo_request(id, sequence)
+                .write(&mut bytes, payload),
+            [IpAddr::V6(from), IpAddr::V6(to)] => frame
+                .ipv6(from.octets(), to.octets(), TTL)
+                .icmpv6_echo_request(id, sequence)
+                .write(&mut bytes, payload),
+            _ => return None,
+        };
+        written.ok().map(|()| bytes)
+    }
 }
 
 /// The ICMP sockets for one address family.

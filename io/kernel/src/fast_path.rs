@@ -1,24 +1,32 @@
 //! Keeps the flow cache attached to the links of a [`FastPathSetup`], and invalidates it when the node's network changes.
 
 mod hooks;
+mod relaxer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use tartan_bpf::{BpfError, CacheOptions, CacheUsage, CachedBytes, FlowCache, Guards, LinkRole};
-use tartan_dataplane::{FastPathSetup, LinkKind, Sysctl, SysctlKey};
+use tartan_bpf::{
+    BpfError, CacheOptions, CacheUsage, FlowCache, FollowedConnections, Guards, LinkRole, SharedMaps,
+};
+use tartan_dataplane::{FastPathSetup, LinkKind, SysctlKey};
 use tartan_model::IfName;
 use thiserror::Error;
 
 pub(crate) use hooks::LinkHooks;
 
+use crate::conntrack::{Conntrack, Outdated};
 use crate::marks::is_pod_link_name;
 use crate::read::Links;
 use crate::sysctl::Settings;
 use crate::{KernelError, Refused, Rtnl, tc};
 use hooks::Attached;
+use relaxer::Relaxer;
+
+/// The sysctls with which earlier builds relaxed all of the node's conntrack entries.
+const FORMER_SYSCTLS: [SysctlKey; 2] = [SysctlKey::TcpBeLiberal, SysctlKey::TcpIgnoreInvalidRst];
 
 /// The reason why the flow cache cannot run on this node.
 #[derive(Debug, Error)]
@@ -38,6 +46,8 @@ pub enum FastPathError {
     Attach(IfName, #[source] KernelError),
     #[error("cannot access the sysctl {0}")]
     Sysctl(String, #[source] Refused),
+    #[error("cannot change conntrack entries")]
+    Conntrack(#[source] KernelError),
     #[error("the nftables rules that replace the BPF guards are not in place yet")]
     GuardsChanging,
     #[error(transparent)]
@@ -60,8 +70,8 @@ pub(crate) struct Node<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct FastPath {
     cache: Option<FlowCache>,
-    /// The bytes of each connection, since the first cache was loaded.
-    pub(crate) bytes: Option<CachedBytes>,
+    relaxer: Option<Relaxer>,
+    pub(crate) shared: SharedMaps,
     /// True if the cache's program for pods contains the guard.
     has_guard: bool,
     /// The links that the cache was attached to, or that refused it.
@@ -72,6 +82,10 @@ pub(crate) struct FastPath {
     changed: BTreeSet<u32>,
     /// True once the programs of previous agents have been replaced or removed.
     has_taken_over: bool,
+    /// True if a link has lost its programs, so that its connections are no longer followed.
+    has_abandoned_connections: bool,
+    /// True once the [`FORMER_SYSCTLS`] have their original values.
+    has_restored_sysctls: bool,
 }
 
 impl FastPath {
@@ -123,7 +137,44 @@ impl FastPath {
         if setup.is_none() || outcome.is_err() {
             self.remove(node);
         }
+        if let Err(error) = self.hand_back_connections(node) {
+            tracing::warn!("conntrack may forget idle connections that the fast path has cached: {error}");
+        }
         outcome
+    }
+
+    /// Leaves the connections to conntrack that the cache has forwarded, but no longer follows.
+    fn hand_back_connections(&mut self, node: &Node<'_>) -> Result<(), KernelError> {
+        let has_former_sysctls = self.has_taken_over
+            && !mem::replace(&mut self.has_restored_sysctls, true)
+            && FORMER_SYSCTLS.iter().any(|key| node.settings.before(key).is_some());
+        let is_abandoned = mem::take(&mut self.has_abandoned_connections);
+        if has_former_sysctls {
+            Conntrack::open_in(node.netns)?.forget_sequence_numbers(Outdated::All)?;
+            FORMER_SYSCTLS.iter().try_for_each(|key| node.settings.release(key)).map_err(KernelError::Io)?;
+        } else if is_abandoned {
+            Conntrack::open_in(node.netns)?.forget_sequence_numbers(Outdated::Relaxed)?;
+        }
+        Ok(())
+    }
+
+    fn load(
+        &mut self,
+        node: &mut Node<'_>,
+        links: impl Iterator<Item = u32>,
+    ) -> Result<FlowCache, FastPathError> {
+        if self.shared.followed.is_none() {
+            let mut previous = links.filter_map(|link| node.hooks(link).egress_program());
+            self.shared.followed = previous.next().and_then(FollowedConnections::of_program);
+        }
+        self.has_guard = node.guards.is_some();
+        let conntrack = Conntrack::open_in(node.netns).map_err(FastPathError::Conntrack)?;
+        let loaded = FlowCache::load(node.guards.as_deref_mut(), &mut self.shared);
+        let (cache, requests) = loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?;
+        let start = |followed| Relaxer::start(conntrack, requests, followed);
+        self.relaxer =
+            self.shared.followed.clone().map(start).transpose().map_err(FastPathError::Conntrack)?;
+        Ok(cache)
     }
 
     fn enable(&mut self, node: &mut Node<'_>, setup: &FastPathSetup) -> Result<(), FastPathError> {
@@ -132,40 +183,41 @@ impl FastPath {
         }
         let wanted = node.roles(setup)?;
         self.release_links(node, &wanted);
-        let cache = match &mut self.cache {
+        let cache = match self.cache.take() {
             Some(cache) => cache,
-            none => {
-                self.has_guard = node.guards.is_some();
-                let loaded = FlowCache::load(node.guards.as_deref_mut(), &mut self.bytes);
-                none.insert(loaded.map_err(|error| FastPathError::Unsupported(Some(error)))?)
-            }
+            None => self.load(node, wanted.keys().copied())?,
         };
+        let cache = self.cache.insert(cache);
         let changed = mem::take(&mut self.changed);
         for (&link, &role) in &wanted {
             if self.links.insert(link, role) != Some(role) || changed.contains(&link) {
-                match node.attach(cache, link, role)? {
-                    Attached::Yes => self.skipped.remove(&link),
-                    Attached::No => self.skipped.insert(link),
-                };
+                if node.attach(cache, link, role)? == Attached::Yes {
+                    self.skipped.remove(&link);
+                } else {
+                    self.skipped.insert(link);
+                    self.has_abandoned_connections |= node.detach(link);
+                }
             }
         }
         let uplink = setup.uplink.as_ref().filter(|_| setup.decapsulates);
         let decapsulating_link =
             uplink.and_then(|uplink| node.links.indexes().find(|(name, _)| *name == uplink));
-        let established_timeout = node.prepare_conntrack()?;
         let decapsulating_link = decapsulating_link.map(|(_, index)| index);
         Ok(cache.configure(CacheOptions {
-            established_timeout,
+            established_timeout: node.timeout(&SysctlKey::TcpTimeoutEstablished)?,
+            close_wait_timeout: node.timeout(&SysctlKey::TcpTimeoutCloseWait)?,
+            encapsulates: setup.encapsulates,
             decapsulating_link,
             counts_bytes: setup.counts_bytes,
         })?)
     }
 
-    /// The conntrack settings stay, because the connections that the cache has forwarded depend on them.
     fn remove(&mut self, node: &mut Node<'_>) {
         if let Some(Err(error)) = self.cache.take().map(FlowCache::disable) {
             tracing::warn!("{error}");
         }
+        // Nothing follows the sequence numbers from now on, so a later cache must not trust them.
+        (self.relaxer, self.shared.followed) = (None, None);
         self.changed.clear();
         self.release_links(node, &BTreeMap::new());
     }
@@ -187,7 +239,9 @@ impl FastPath {
         for link in unwanted {
             self.links.remove(&link);
             self.skipped.remove(&link);
-            node.detach(link);
+            // The connections of a deleted pod need no care.
+            let is_in_use = !node.is_pod_link(link) || node.links.summary(link).is_some_and(|link| link.up);
+            self.has_abandoned_connections |= node.detach(link) && is_in_use;
         }
     }
 }
@@ -202,6 +256,10 @@ impl Node<'_> {
                 roles.insert(index, LinkRole::Pod);
             } else if is_ours && setup.tunnels.contains(name) {
                 roles.insert(index, LinkRole::Tunnel);
+            } else if is_ours && *name == IfName::SLEEVE {
+                roles.insert(index, LinkRole::Sleeve);
+            } else if is_ours && *name == IfName::SEGMENT {
+                roles.insert(index, LinkRole::SegmentSleeve);
             } else if setup.uplink.as_ref() == Some(name) {
                 self.check_uplink(index)?;
                 roles.insert(index, LinkRole::Uplink);
@@ -230,7 +288,7 @@ impl Node<'_> {
             Ok(Attached::No) if role == LinkRole::Tunnel => {
                 return Err(FastPathError::TunnelFilter(name));
             }
-            Ok(Attached::No) if role == LinkRole::Uplink => {
+            Ok(Attached::No) if role != LinkRole::Pod => {
                 return Err(FastPathError::IngressQdisc(name));
             }
             Ok(Attached::No) => {
@@ -242,20 +300,21 @@ impl Node<'_> {
             Err(error) if role != LinkRole::Pod => return Err(FastPathError::Attach(name, error)),
             Err(error) => tracing::warn!("{name} does not use the fast path: {error}"),
         }
-        self.detach(link);
         Ok(Attached::No)
     }
 
-    fn detach(&mut self, link: u32) {
+    /// Removes the cache's programs from a link. Returns true if it had them.
+    fn detach(&mut self, link: u32) -> bool {
         // A pod's link keeps a previous agent's program until nftables guards it.
         if self.links.name(link).is_none() || self.has_former_guards && self.is_pod_link(link) {
-            return;
+            return false;
         }
-        if let Err(error) = self.hooks(link).detach()
-            && !self.is_gone(link)
-        {
-            tracing::warn!("cannot remove the flow cache from interface {link}: {error}");
-        }
+        self.hooks(link).detach().unwrap_or_else(|error| {
+            if !self.is_gone(link) {
+                tracing::warn!("cannot remove the flow cache from interface {link}: {error}");
+            }
+            false
+        })
     }
 
     fn hooks(&mut self, link: u32) -> LinkHooks<'_> {
@@ -271,18 +330,8 @@ impl Node<'_> {
         self.links.name(link).is_none_or(|name| crate::programs::is_gone(name, link))
     }
 
-    /// Makes conntrack accept connections of which it sees only some packets. Returns its timeout for established ones.
-    fn prepare_conntrack(&self) -> Result<Duration, FastPathError> {
-        for key in [SysctlKey::TcpBeLiberal, SysctlKey::TcpIgnoreInvalidRst] {
-            let path = key.path();
-            self.settings
-                .set(self.netns, &Sysctl { key, value: 1 })
-                .map_err(|error| FastPathError::Sysctl(path, error))?;
-        }
-        let key = SysctlKey::TcpTimeoutEstablished;
-        let found =
-            self.settings.read(self.netns, std::slice::from_ref(&key)).ok().and_then(|mut found| found.pop());
+    fn timeout(&self, key: &SysctlKey) -> Result<Duration, FastPathError> {
         let missing = || FastPathError::Sysctl(key.path(), Refused::from_errno(libc::ENOENT));
-        Ok(Duration::from_secs(found.ok_or_else(missing)?.value.into()))
+        Ok(Duration::from_secs(self.settings.value(self.netns, key).ok_or_else(missing)?.into()))
     }
 }

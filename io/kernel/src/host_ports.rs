@@ -5,16 +5,18 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
+use std::thread;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use tartan_dataplane::{Element, ElementValue, Protocol, Row, Step};
 use tartan_model::Family;
 
 use crate::apply::StepResult;
-use crate::conntrack::Flow;
+use crate::conntrack::{Conntrack, Flow};
 use crate::kernel::{Kernel, parsed};
 use crate::read::interface_address;
-use crate::tables;
+use crate::{KernelError, tables};
 
 /// A host port and the pod address that it is mapped to.
 struct PortTarget {
@@ -46,6 +48,8 @@ impl PortTarget {
 impl Kernel {
     /// Deletes the conntrack entries of removed host ports, and the entries that bypass newly added UDP host ports.
     /// Only UDP needs the latter, because UDP clients do not reconnect when a pod comes back.
+    ///
+    /// This happens in the background, because reading a large table would delay other pods.
     pub(crate) fn delete_stale_host_port_connections(&mut self, steps: &[Step], answers: &[StepResult]) {
         let done = steps.iter().zip(answers).filter(|(_, answer)| answer.is_ok());
         let is_removal = |step: &Step| matches!(step, Step::Remove { .. });
@@ -56,7 +60,7 @@ impl Kernel {
             return;
         }
         let local = if added.is_empty() { BTreeSet::new() } else { self.local_addresses() };
-        let is_stale = |flow: Flow| {
+        let is_stale = move |flow: Flow| {
             let goes_to_target =
                 |(_, port): &(bool, PortTarget)| port.matches_flow(&flow) && flow.server == port.to;
             let goes_elsewhere =
@@ -64,10 +68,14 @@ impl Kernel {
             removed.iter().any(goes_to_target)
                 || local.contains(&flow.to.ip()) && added.iter().any(goes_elsewhere)
         };
-        let Some(filter) = &mut self.filter else { return };
-        if let Err(error) = filter.policy.delete_connections(&is_stale) {
+        let warn = |error: KernelError| {
             tracing::warn!("host port connections may still be forwarded to a deleted pod: {error}");
-        }
+        };
+        let start = |mut conntrack: Conntrack| {
+            let delete = move || conntrack.delete_matching(&is_stale).unwrap_or_else(warn);
+            thread::Builder::new().name("host-ports".into()).spawn(delete).map(drop).map_err(KernelError::Io)
+        };
+        Conntrack::open_in(self.netns.as_ref().map(AsFd::as_fd)).and_then(start).unwrap_or_else(warn);
     }
 
     /// Returns the host's IP addresses. A family whose addresses cannot be read is skipped.

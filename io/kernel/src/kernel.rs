@@ -11,7 +11,7 @@ use tartan_bpf::{BpfError, CacheUsage, Pins};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
     Connection, DockerHost, FastPathSetup, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route,
-    Row, SysctlKey,
+    Row, Sysctl, SysctlKey,
 };
 use tartan_model::{Family, IfName, Mac};
 
@@ -28,8 +28,8 @@ use crate::sysctl::{Settings, Watch};
 use crate::xfrm::Xfrm;
 use crate::{CachedBytes, ConnectionEvents, FlowLogError};
 use crate::{
-    Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Request, Rtnl, TcpConnection, netns, nft,
-    qdisc, tables,
+    Denied, Dump, ForeignLimit, KernelError, Message, NetnsError, Refused, Request, Rtnl, TcpConnection,
+    netns, nft, qdisc, tables, tc,
 };
 
 /// Reads, changes and monitors the kernel's network state in one network namespace.
@@ -62,6 +62,8 @@ pub struct Kernel {
     /// Sysctls that the caller has read. Only changes to these are reported as events.
     subscribed_sysctls: BTreeSet<SysctlKey>,
     watch: Watch,
+    /// True if a watched sysctl that is not a row has been written.
+    is_sysctl_written: bool,
     /// Events that were received but not yet returned by [`Kernel::poll_events`].
     pub(crate) pending: KernelEvents,
     next_token: u64,
@@ -136,6 +138,7 @@ impl Kernel {
             foreign_routes: Vec::new(),
             subscribed_sysctls: BTreeSet::new(),
             watch: Watch::default(),
+            is_sysctl_written: false,
             pending: KernelEvents::default(),
             next_token: 1,
         })
@@ -464,7 +467,7 @@ impl Kernel {
 
     /// Returns the bytes that the flow cache has forwarded for each connection, once it has been loaded.
     pub fn cached_bytes(&self) -> Option<CachedBytes> {
-        self.fast_path.bytes.clone()
+        self.fast_path.shared.bytes.clone()
     }
 
     /// Makes conntrack report connections with their times and bytes, in the calling thread's network namespace.
@@ -475,9 +478,49 @@ impl Kernel {
         ConnectionEvents::open(&self.settings)
     }
 
-    /// Restores the sysctls that [`Kernel::connection_events`] has changed.
-    pub fn stop_connection_events(&self) {
-        ConnectionEvents::restore_sysctls(&self.settings);
+    /// Returns true if a flow cache may have forwarded packets since the host started. Its qdisc stays on the uplink.
+    pub fn has_had_fast_path(&mut self, uplink: &IfName) -> bool {
+        let index = self.links.indexes().find(|(name, _)| *name == uplink).map(|(_, index)| index);
+        index.is_some_and(|index| {
+            tc::links_with_clsact(&mut self.requests).is_ok_and(|all| all.contains(&index))
+        })
+    }
+
+    /// Returns the value of a sysctl, without subscribing to its changes. Returns `None` if it cannot be read.
+    pub fn sysctl_value(&self, key: &SysctlKey) -> Option<u32> {
+        self.settings.value(self.netns.as_ref().map(AsFd::as_fd), key)
+    }
+
+    /// Sets a sysctl that no row describes to 1, and makes [`Kernel::event_fds`] readable when it is written later.
+    ///
+    /// # Errors
+    /// Fails if the sysctl does not exist or cannot be written.
+    pub fn enable_sysctl(&mut self, key: &SysctlKey) -> Result<(), Refused> {
+        let netns = self.netns.as_ref().map(AsFd::as_fd);
+        self.settings.set(netns, &Sysctl { key: key.clone(), value: 1 })?;
+        self.watch.add(netns, self.settings.folder(), key);
+        Ok(())
+    }
+
+    /// Returns true if a sysctl of [`Kernel::enable_sysctl`] was written since the last call.
+    pub fn take_sysctl_written(&mut self) -> bool {
+        std::mem::take(&mut self.is_sysctl_written)
+    }
+
+    /// Restores the original value of a sysctl, if this or a previous agent has changed it.
+    pub fn release_sysctl(&mut self, key: &SysctlKey) {
+        self.watch.forget(key);
+        if let Err(error) = self.settings.release(key) {
+            tracing::warn!("cannot restore the sysctl {}: {error}", key.path());
+        }
+    }
+
+    /// Returns other programs' nftables flowtables, each as "family table flowtable".
+    ///
+    /// # Errors
+    /// Fails if nftables cannot be read.
+    pub fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
+        self.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.ruleset.flowtables())
     }
 
     /// Returns true if the result of [`Kernel::foreign_limit`] may have changed.
@@ -553,6 +596,10 @@ impl Kernel {
         }
         replaced_sysctls.iter().for_each(|key| self.watch.forget(key));
         for key in self.watch.drain().into_iter().chain(replaced_sysctls) {
+            if ConnectionEvents::SWITCHES.contains(&key) {
+                self.is_sysctl_written = true;
+                continue;
+            }
             let row = self.read_sysctl(&key);
             self.pending.rows.extend(row.map(Notice::Is));
         }

@@ -49,9 +49,11 @@ use std::io;
 
 use thiserror::Error;
 
-pub use conntrack::{ClientLookup, ConnectionEvents, ConnectionTable, FlowLogError, forget_redirected};
+pub use conntrack::{
+    ClientLookup, ConnectionEvents, ConnectionTable, Cutoff, FlowLogError, Sweep, forget_redirected,
+};
 pub use denials::DenialLog;
-pub use echo::{EchoSockets, IcmpMessage};
+pub use echo::{EchoSockets, IcmpMessage, VxlanEcho};
 pub use events::KernelEvents;
 pub use fast_path::FastPathError;
 pub use kernel::Kernel;

@@ -65,6 +65,11 @@ impl Settings {
         in_namespace(netns, || keys.iter().filter_map(read).collect())
     }
 
+    /// Reads one sysctl. Returns `None` if the kernel lacks it.
+    pub(crate) fn value(&self, netns: Option<BorrowedFd<'_>>, key: &SysctlKey) -> Option<u32> {
+        Some(self.read(netns, std::slice::from_ref(key)).ok()?.pop()?.value)
+    }
+
     /// Sets the file in which each sysctl's original value is saved before it is first changed.
     pub(crate) fn save_in(&mut self, file: PathBuf) {
         self.file = Some(file);

@@ -1,4 +1,4 @@
-//! Traffic statistics of Tartan's tunnel devices: packets sent, and when each peer's FDB entry was last used.
+//! Traffic statistics of Tartan's tunnel devices: what they have sent, and when each peer's FDB entry was last used.
 
 use std::time::Duration;
 
@@ -24,14 +24,16 @@ pub struct FdbUsage {
 }
 
 impl Kernel {
-    /// Returns the total number of packets that these devices have sent. Missing devices count as zero. Queries each
-    /// device individually instead of dumping all links.
-    pub fn sent_packets<'a>(&mut self, devices: impl IntoIterator<Item = &'a IfName>) -> u64 {
+    /// Returns the total numbers of packets and of bytes that these devices have sent. Missing devices count as zero. Queries
+    /// each device individually instead of dumping all links.
+    pub fn sent<'a>(&mut self, devices: impl IntoIterator<Item = &'a IfName>) -> [u64; 2] {
         let request = |name| Request::new(RouteNetlinkMessage::GetLink(link_by_name(name)), 0);
         let requests: Vec<Request> = devices.into_iter().map(request).collect();
-        let mut sent = 0u64;
+        let mut sent = [0u64; 2];
         self.requests.exchange(requests, |_, message| {
-            sent = sent.saturating_add(tx_packets(&message).unwrap_or(0));
+            for (sum, counter) in sent.iter_mut().zip(tx_counters(&message).unwrap_or_default()) {
+                *sum = sum.saturating_add(counter);
+            }
         });
         sent
     }
@@ -51,16 +53,15 @@ impl Kernel {
     }
 }
 
-/// Extracts `tx_packets` from a link message (linux/if_link.h, `struct rtnl_link_stats64`). This runs every second, so
+/// Extracts `tx_packets` and `tx_bytes` from a link message (linux/if_link.h, `struct rtnl_link_stats64`). This runs every second, so
 /// it avoids parsing the message's roughly fifty attributes.
-fn tx_packets(link: &Message<'_>) -> Option<u64> {
+fn tx_counters(link: &Message<'_>) -> Option<[u64; 2]> {
     const IFLA_STATS64: u16 = 23;
     /// Size of `struct ifinfomsg`, which precedes the attributes.
     const IFINFOMSG_LEN: usize = 16;
-    /// `tx_packets` is the second counter, after `rx_packets`.
-    const TX_PACKETS_OFFSET: usize = 8;
     let stats = wire::find(link.payload.get(IFINFOMSG_LEN..)?, IFLA_STATS64)?;
-    stats.get(TX_PACKETS_OFFSET..)?.first_chunk().map(|bytes| u64::from_ne_bytes(*bytes))
+    let [_rx_packets, packets, _rx_bytes, bytes, ..] = stats.as_chunks().0 else { return None };
+    Some([*packets, *bytes].map(u64::from_ne_bytes))
 }
 
 fn used(attributes: &[NeighbourAttribute]) -> Option<FdbUsage> {

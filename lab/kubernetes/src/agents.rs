@@ -34,9 +34,11 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The line about the store in the configuration of agents.
 const STORE: &str = "store = \"kubernetes\"\n";
-/// Runs a command with a folder at the place of a pod's service account. `/var` is hidden, so that the machine gets no such place.
-const WITH_ACCOUNT: &str = "mount -t tmpfs tmpfs /var; mkdir -p /var/run/secrets/kubernetes.io; \
-                            ln -s \"$1\" /var/run/secrets/kubernetes.io/serviceaccount; shift; exec \"$@\"";
+/// Runs the program `$2` with the folder `$1` at the place of a pod's service account. `/var` is hidden, so that the machine gets no
+/// such place. The program may be below `/var`, so it is first mounted at `$3`, a file in the lab's directory, and runs from there.
+const WITH_ACCOUNT: &str = "mount --bind \"$2\" \"$3\"; mount -t tmpfs tmpfs /var; \
+                            mkdir -p /var/run/secrets/kubernetes.io; \
+                            ln -s \"$1\" /var/run/secrets/kubernetes.io/serviceaccount; shift 2; exec \"$@\"";
 /// The namespace in which kubelets show that their nodes are alive.
 const LEASES: &str = "kube-node-lease";
 
@@ -163,9 +165,12 @@ impl Agents {
         fs::copy(self.control.folder().join(AUTHORITY), account.join(AUTHORITY))?;
         fs::write(account.join("namespace"), crate::NAMESPACE)?;
         fs::write(account.join("token"), TOKENS[0])?;
+        // The file's name becomes the name of the agent's process.
+        let mount_point = programs.join("tartand");
+        fs::write(&mount_point, "")?;
         let script = format!(
             "#!/bin/sh\nexport KUBERNETES_SERVICE_HOST={} KUBERNETES_SERVICE_PORT={PORT}\n\
-             exec unshare --mount --propagation slave sh -euc '{WITH_ACCOUNT}' sh {account:?} {:?} \"$@\"\n",
+             exec unshare --mount --propagation slave sh -euc '{WITH_ACCOUNT}' sh {account:?} {:?} {mount_point:?} \"$@\"\n",
             self.control.proxy()?,
             self.programs.tartand(),
         );

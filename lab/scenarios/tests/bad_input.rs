@@ -22,7 +22,11 @@ fn state(lab: &Lab) -> String {
     tartan_scenarios::wait_until(
         "the node has published its health",
         std::time::Duration::from_secs(15),
-        || entries(&lab.file("store", "tartan.db")).contains("health"),
+        || {
+            // A summary with conditions of the agent's start is about to be replaced.
+            let entries = entries(&lab.file("store", "tartan.db"));
+            entries.contains("health") && !entries.contains("conditions")
+        },
     );
     let kernel = ["-o link", "address", "-4 route", "-6 route", "neighbor show nud permanent"].map(|what| {
         let args: Vec<&str> = ["ip"].into_iter().chain(what.split(' ')).collect();
@@ -191,6 +195,9 @@ fn two_live_nodes_with_one_name() {
     let args = ["--log", "error", "--node-name", "n1", "--store", &store, "--state-dir"];
     let run_dir = folder.path().join("run");
     let places = [state.to_str().expect("text"), "--run-dir", run_dir.to_str().expect("text")];
+    tartan_scenarios::wait_until("n2 knows that n1 is healthy", std::time::Duration::from_secs(15), || {
+        lab.ask("n2", &["nodes"]).as_array().expect("a list").iter().all(|node| node["state"] == "healthy")
+    });
     let before = lab.ask("n2", &["nodes"]);
     let mut run = lab.lab(&[&command[..], &args, &places].concat());
     assert_eq!(run.code, 2, "{run:?}");

@@ -231,6 +231,10 @@ fn routes_to_a_node_that_is_cut_off_are_gone_within_a_second() {
     wait_until("the routes to n3 are gone", Duration::from_secs(1), || {
         ["n1", "n2"].iter().all(|node| learned(&lab, node).len() == 2)
     });
-    lab.lab(&["fault", "clear"]).ok();
+    // `fault clear` would query the agents, which changes their probes.
+    for other in ["n1", "n2"] {
+        lab.lab(&["fault", "rm", "partition", "n3", other]).ok();
+    }
     assert!(lab.full_within(SOON).is_some(), "n3 is not reached again");
+    lab.wait_until_healthy(&["n1", "n2", "n3"]);
 }

@@ -27,7 +27,7 @@ fn a_full_block_is_followed_by_another_and_an_empty_one_goes_back() {
     // Five pods have room in each block.
     let pools = "pools=[{cidr: 10.99.0.0/24, blockSize: 29}, {cidr: \"fd00:99::/112\", blockSize: 125}]";
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "0", "--family", "dual", "--set", pools]);
-    assert_eq!(lab.blocks("n2", "n1").len(), 2);
+    wait_until("n2 knows one block of each family", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
     lab.lab(&["pod", "add", "far", "--node", "n2"]).ok();
     for number in 1..=7 {
         lab.lab(&["pod", "add", &format!("a{number}"), "--node", "n1"]).ok();
@@ -68,7 +68,7 @@ fn a_reserved_block_is_its_nodes_whatever_happens_to_it() {
     let given = lab.blocks("n1", "n1");
     assert!(["10.99.11.0/24", "10.99.12.0/24"].contains(&given[0].as_str()), "{given:?}");
     let kept = ["10.99.200.0/24".to_string()];
-    assert_eq!(lab.blocks("n1", "n2"), kept);
+    wait_until("n1 knows the reserved block", PATIENCE, || lab.blocks("n1", "n2") == kept);
     assert!(lab.addresses("default/p2")[0].to_string().starts_with("10.99.200."));
     lab.assert_full(2, &[]);
 
@@ -128,7 +128,7 @@ fn a_node_takes_no_block_of_others_even_if_there_is_no_other() {
 #[test]
 fn a_block_that_is_reserved_later_changes_hands_when_its_pods_are_gone() {
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "1"]);
-    let [first, second] = ["n1", "n2"].map(|node| lab.blocks("n1", node)[0].clone());
+    let [first, second] = ["n1", "n2"].map(|node| lab.blocks(node, node)[0].clone());
     let spec = format!(
         "{{pools: [{{cidr: 10.244.0.0/16, blockSize: 24, reservations: [{{node: n2, block: {first}}}, {{node: n1, block: {second}}}]}}]}}"
     );
@@ -194,7 +194,7 @@ fn pods_keep_the_family_whose_pool_goes() {
 #[test]
 fn a_node_whose_address_changes_while_its_agent_is_stopped_keeps_its_block() {
     let lab = Lab::up("t-blocks", &["--nodes", "2", "--pods", "1"]);
-    let before = lab.blocks("n2", "n1");
+    let before = lab.blocks("n1", "n1");
     lab.end_agent("n1", Signal::SIGTERM);
     lab.on_node("n1", &["ip", "address", "delete", "172.30.0.1/16", "dev", "eth0"]);
     lab.on_node("n1", &["ip", "address", "add", "172.30.7.7/16", "dev", "eth0"]);

@@ -38,7 +38,7 @@ fn pools_change_and_blocks_go_back_when_their_pods_are_gone() {
         let blocks = blocks(lab);
         blocks.len() == 2 && blocks.iter().all(|block| block.starts_with(&format!("default {range}.")))
     };
-    assert!(all_in(&lab, "10.244"), "{:?}", blocks(&lab));
+    eventually("n1 knows both blocks", || all_in(&lab, "10.244"));
     lab.apply("default", "{pools: [{cidr: 10.50.0.0/16}]}").ok();
     // Pods keep what they have, and new ones get the new.
     lab.assert_full(2, &[]);
@@ -111,7 +111,7 @@ fn an_agent_whose_name_is_taken_over_ends() {
     let lab = Lab::up("t-change", &["--nodes", "2", "--pods", "0"]);
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name).display().to_string();
-    let before = lab.ask("n2", &["nodes"])[0]["blocks"].clone();
+    let before = lab.ask("n1", &["nodes"])[0]["blocks"].clone();
     let store = format!("sqlite://{}", lab.file("store", "tartan.db").display());
     let (state, run, program) = (path("state"), path("run"), programs().join("tartand"));
     let pid = lab.agent("n1");

@@ -80,6 +80,7 @@ fn an_outage_changes_nothing_in_the_kernel_and_agents_that_start_in_it_wait() {
 #[test]
 fn a_wiped_store_and_one_that_is_restored_get_back_what_they_lost() {
     let lab = Lab::up("t-etcd-wipe", &["--store", "etcd", "--nodes", "3", "--pods", "1", "--family", "dual"]);
+    assert!(lab.full_within(PATIENCE).is_some(), "every node knows the blocks of the others");
     let before = ["n1", "n2", "n3"].map(|node| lab.ways(node));
     let ipam = lab.ask("n1", &["ipam"]);
     let probes = probes(&lab, &["p1", "p2", "p3"]);
@@ -251,6 +252,7 @@ fn ten_agents_that_race_for_eight_blocks_get_one_or_say_why_and_none_ends() {
     };
     let mut all = nodes.clone();
     all.sort();
+    wait_until("n1 knows ten blocks", PATIENCE, || owners("default").len() >= all.len());
     assert_eq!(owners("default"), all, "ten that started at once have a block each");
 
     let folder = tempfile::tempdir().expect("a folder");

@@ -20,6 +20,8 @@ use tartan_scenarios::{Lab, Probe, figures, holds_within, inside, programs, run_
 
 /// A loose ceiling for what must happen "at once".
 const SOON: Duration = Duration::from_secs(5);
+/// How long a node's health may take to reach another node. An agent publishes a change up to 3.5 s after it happens.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long until agents retry a step that failed.
 const RETRY: Duration = Duration::from_secs(1);
 /// How many times the test tries to see a repair before that. On a busy machine, looking may take longer.
@@ -78,6 +80,18 @@ fn assert_at_rest(lab: &Lab, nodes: usize) {
         let plan = lab.ask(&node, &["plan"]);
         assert_eq!(plan["steps"], Value::Array(Vec::new()), "{plan}");
     }
+}
+
+/// Waits until a node has exactly these warnings, which include the health that other nodes publish.
+#[track_caller]
+fn wait_for_warnings(lab: &Lab, node: &str, expected: &[&str]) {
+    let expected = serde_json::json!(expected);
+    let mut status = Value::Null;
+    holds_within(PUBLISH_TIMEOUT, || {
+        status = lab.ask(node, &["status"]);
+        status["warnings"] == expected
+    });
+    assert_eq!(status["warnings"], expected, "{status}");
 }
 
 /// Whether a packet of so many bytes, which must not be cut, comes from one pod to another and back.
@@ -152,7 +166,8 @@ fn where_no_allowed_path_works_it_is_said() {
     let told = lab.verb("n1", &["status", "-o", "json"]);
     let status = told.json();
     assert_eq!((told.code, &status["healthy"], &status["peers"]["up"]), (0, &true.into(), &1.into()));
-    assert_eq!(status["warnings"], serde_json::json!([format!("peer n2: no path: direct: {reason}")]));
+    let no_path = format!("peer n2: no path: direct: {reason}");
+    assert_eq!(status["warnings"][0], no_path.as_str(), "{status}");
     let told = lab.verb("n2", &["status", "-o", "json"]);
     let status = told.json();
     assert_eq!((told.code, &status["healthy"], &status["peers"]["up"]), (1, &false.into(), &0.into()));
@@ -160,9 +175,12 @@ fn where_no_allowed_path_works_it_is_said() {
         status["reasons"].to_string().contains("there is no path to any other node (including n1)"),
         "{status}"
     );
+    let isolated =
+        format!("peer n2: it reports itself unhealthy: {}", status["reasons"][0].as_str().unwrap());
+    wait_for_warnings(&lab, "n1", &[&no_path, &isolated]);
     lab.apply("default", "{paths: [direct, vxlan]}").ok();
     lab.wait_until_healthy(&["n1", "n2", "n3"]);
-    assert_eq!(lab.ask("n1", &["status"])["warnings"], serde_json::json!([]));
+    wait_for_warnings(&lab, "n1", &[]);
     let told = lab.verb("n1", &["check", "connectivity", "-o", "json"]);
     assert!(told.code == 0 && told.stderr.is_empty(), "{told:?}");
 
@@ -236,12 +254,13 @@ fn a_node_moves(lab: &Lab) {
     lab.on_node("n3", &["sh", "-c", moved]);
     wait_until("the paths are chosen anew", SOON, || {
         routes(lab, "n1").iter().all(|route| route.contains("dev tartan.1"))
-            && routes(lab, "n2").iter().filter(|route| route.contains("dev eth0")).count() == 2
-            && routes(lab, "n3").iter().filter(|route| route.contains("dev eth0")).count() == 2
+            && ["n2", "n3", "n4"]
+                .iter()
+                .all(|node| routes(lab, node).iter().filter(|route| route.contains("dev eth0")).count() == 2)
     });
     figures::promised("a node on another link has new paths", start.elapsed(), Duration::from_secs(1));
-    assert_eq!(["n1", "n2", "n4"].map(|node| path(lab, node, "n3")), ["vxlan", "direct", "direct"]);
     lab.assert_full(4, &[]);
+    assert_eq!(["n1", "n2", "n4"].map(|node| path(lab, node, "n3")), ["vxlan", "direct", "direct"]);
     assert_eq!(lab.ask("n3", &["status"])["id"], id);
     assert_at_rest(lab, 4);
 }

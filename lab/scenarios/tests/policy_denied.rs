@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tartan_scenarios::{Lab, figures, inside, policies, programs, wait_until};
+use tartan_scenarios::{Lab, figures, holds_within, inside, policies, programs, wait_until};
 
 /// How long it may take until a refusal is told: the goal is 0.1 s, the machine may be busy.
 const TOLD: Duration = Duration::from_secs(10);
@@ -123,6 +123,8 @@ fn scene(attachment: &str) {
         });
     }
     assert_eq!((stage.rows("n1"), stage.rows("n2")), (vec![], vec![]), "nothing is refused");
+    // The health that n2 published while it started may still be the latest.
+    holds_within(TOLD, || lab.status("n1")["warnings"] == json!([]));
     let status = lab.ask("n1", &["status"]);
     assert_eq!((&status["healthy"], &status["warnings"]), (&json!(true), &json!([])), "{status}");
 

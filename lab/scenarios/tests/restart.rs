@@ -157,6 +157,7 @@ fn entries_that_somebody_takes_out_of_the_store_come_back() {
             lab.ask("n2", &["ipam"])[0]["block"].clone(),
         )
     };
+    wait_until("n2 knows both blocks of n1", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
     let before = entries();
     {
         use tartan_store::{Expect, Sqlite, Store};

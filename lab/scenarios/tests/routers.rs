@@ -379,8 +379,10 @@ fn packets_take_the_other_link_within_a_second(lab: &Lab) {
         let name = TORS[cut];
         assert!(moved.iter().all(|lost| (1..1000).contains(lost)), "lost by the cut to {name}: {moved:?}");
         assert_eq!(stayed, [0; 2], "lost on the other link by the cut to {name}");
-        lab.lab(&["fault", "clear"]).ok();
+        // `fault clear` would query the agents before the next hop has returned.
+        lab.lab(&["fault", "rm", "partition", "n1", name]).ok();
         wait_for_both_links(lab);
+        lab.wait_until_healthy(&["n1"]);
     }
 }
 

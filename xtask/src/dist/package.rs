@@ -32,7 +32,7 @@ pub(super) fn build(
         run::captured(&mut run::command("find", tree, &["usr", "-type", "f", "-exec", "md5sum", "{}", "+"]))?;
     let size = run::captured(&mut run::command("du", tree, &["-sk", "--apparent-size"]))?;
     let fields = template
-        .replace("@VERSION@", VERSION)
+        .replace("@VERSION@", &debian_version(VERSION))
         .replace("@ARCH@", target.name())
         .replace("@SIZE@", size.split_whitespace().next().context("du printed no size")?)
         .replace("@LIBC@", &libc(root, target)?);
@@ -43,24 +43,36 @@ pub(super) fn build(
         copy(&source.join(script), &control.join(script), 0o755)?;
     }
     fs::set_permissions(tree, fs::Permissions::from_mode(0o755))?;
-    let package = to.join(format!("tartan_{VERSION}_{}.deb", target.name()));
+    let package = to.join(format!("tartan_{}_{}.deb", debian_version(VERSION), target.name()));
     let words = ["--build", "--root-owner-group", compression, text(tree)?, text(&package)?];
     run::shown(&mut run::command("dpkg-deb", root, &words))?;
     Ok(package)
 }
 
-/// Returns a changelog in the format of section 4.4, with the date that CHANGELOG.md gives for this version.
-fn changelog(root: &Path, control: &str) -> Result<String> {
-    let (changes, heading) = (fs::read_to_string(root.join("CHANGELOG.md"))?, format!("## {VERSION} - "));
+/// Returns a version in Debian's form, in which a tilde sorts a development build before its release (section 5.6.12).
+fn debian_version(version: &str) -> String {
+    version.replace('-', "~")
+}
+
+/// Returns the date of a version for `date --date`: the one in the changelog, or the present for a development build.
+fn release_day<'a>(changes: &'a str, version: &str) -> Result<&'a str> {
+    let heading = format!("## {version} - ");
     let day = changes.lines().find_map(|line| line.strip_prefix(&heading));
-    let day = day.with_context(|| format!("CHANGELOG.md has no heading `{heading}DATE`"))?;
+    day.or(version.contains('-').then_some("now"))
+        .with_context(|| format!("CHANGELOG.md has no heading `{heading}DATE`"))
+}
+
+/// Returns a changelog in the format of section 4.4.
+fn changelog(root: &Path, control: &str) -> Result<String> {
+    let (changes, version) = (fs::read_to_string(root.join("CHANGELOG.md"))?, debian_version(VERSION));
+    let day = release_day(&changes, VERSION)?;
     let date = run::captured(&mut run::command("date", root, &["--utc", "--rfc-email", "--date", day]))?;
     let maintainer = control
         .lines()
         .find_map(|line| line.strip_prefix("Maintainer: "))
         .context("the package has no maintainer")?;
     Ok(format!(
-        "tartan ({VERSION}) unstable; urgency=medium\n\n  * See /{DOCUMENTATION}/CHANGELOG.md.\n\n -- {maintainer}  {date}"
+        "tartan ({version}) unstable; urgency=medium\n\n  * See /{DOCUMENTATION}/CHANGELOG.md.\n\n -- {maintainer}  {date}"
     ))
 }
 
@@ -69,4 +81,18 @@ fn libc(root: &Path, target: Target) -> Result<String> {
     let package = format!("libc6:{}", target.name());
     let version = run::captured(&mut run::command("dpkg-query", root, &["-Wf", "${Version}", &package]))?;
     Ok(version.split('-').next().unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_release_needs_a_date() {
+        let changes = "## Unreleased\n\n## 1.1.0 - 2026-12-28\n";
+        assert_eq!(release_day(changes, "1.1.0").ok(), Some("2026-12-28"));
+        assert_eq!(release_day(changes, "1.2.0-dev").ok(), Some("now"));
+        assert!(release_day(changes, "1.2.0").is_err());
+        assert_eq!(debian_version("1.2.0-dev"), "1.2.0~dev");
+    }
 }

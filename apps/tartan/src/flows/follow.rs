@@ -105,6 +105,10 @@ impl Printed {
             .filter_map(|sighting| self.0.get(sighting))
             .map(|(progress, _)| *progress)
             .max()
+            // The connection was printed as denied, and has continued since.
+            .filter(|progress| {
+                !(*progress == Progress::PrintedEnded && flow.was_interrupted && flow.end.is_none())
+            })
             .or(flow.end.is_some_and(|end| end < settled_ms).then_some(Progress::Seen));
         let after = before.map_or(Progress::Seen, |before| before.max(Printed::progress_of(flow)));
         self.set(flow, after, now);

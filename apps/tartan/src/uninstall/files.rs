@@ -47,7 +47,8 @@ const STATE: [&str; 18] = [
 /// Its databases: the records of its pods, and its part of a mesh.
 const RECORDS: [&str; 2] = ["records.db", "mesh.db"];
 /// What it keeps in its run folder, beside sockets.
-const RUN: [&str; 6] = ["mesh", "mesh.new", "unsaved", "unsaved.new", "forwarding", "forwarding.new"];
+const RUN: [&str; 8] =
+    ["mesh", "mesh.new", "unsaved", "unsaved.new", "forwarding", "forwarding.new", "swept", "swept.new"];
 /// What SQLite and the store's watchers keep beside a database.
 const BESIDE: [&str; 4] = ["", "-wal", "-shm", ".watch"];
 

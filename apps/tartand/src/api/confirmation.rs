@@ -84,5 +84,6 @@ fn underlay_target(world: &World, peer: &Node, family: Family) -> Option<ProbeTa
         full: own.mtu,
         device: None,
         underlay: None,
+        vxlan: None,
     })
 }

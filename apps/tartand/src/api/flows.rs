@@ -16,7 +16,7 @@ use crate::flows::Source;
 use crate::kernel::Needs;
 use crate::query::View;
 use crate::reply::{error_chain, failure};
-use crate::state::unix_micros;
+use crate::state::{time_of_millis, unix_micros};
 
 /// Maximum number of open connections that a query examines, and of closed ones that conntrack still has.
 const MAX_TRACKED: usize = 32_768;
@@ -58,7 +58,8 @@ impl FlowQueries {
         let (mut snapshot, context) = self.ask(Needs::NOTHING, move |view| {
             let recorder = view.flows.recorder()?;
             let lost = recorder.lost(&query, view.kernel.uncounted_packets(), &denied);
-            Ok((recorder.snapshot(query, tracked), context(view, lost)))
+            let context = context(view, lost, query.start(unix_micros() / 1000));
+            Ok((recorder.snapshot(query, tracked), context))
         })?;
         self.describe_missed(&mut snapshot)?;
         let report = snapshot.report();
@@ -114,7 +115,7 @@ fn read_tracked(source: &Source, query: &FlowQuery) -> Result<(Vec<TrackedConnec
 }
 
 /// Returns the parts of an answer that do not come from the log itself.
-fn context(view: &View<'_>, lost: Lost) -> FlowReport {
+fn context(view: &View<'_>, lost: Lost, since_ms: u64) -> FlowReport {
     let world = view.state.world();
     let (mut gaps, mut logged) = (Vec::new(), Vec::new());
     for network in world.networks.iter() {
@@ -130,6 +131,14 @@ fn context(view: &View<'_>, lost: Lost) -> FlowReport {
         }
     }
     gaps.extend(view.denials.failure().map(|reason| format!("denied connections are missing: {reason}")));
+    for period in view.conntrack.switches.gaps().iter().filter(|[_, end]| end / 1000 >= since_ms) {
+        let [start, end] = period.map(|time| time_of_millis(time / 1000));
+        gaps.push(format!(
+            "connections that began on node {} between {start} and {end} may be missing, because another program changed \
+             the sysctls nf_conntrack_events, nf_conntrack_acct or nf_conntrack_timestamp",
+            world.local.name()
+        ));
+    }
     FlowReport {
         nodes: world.peers.iter().map(|node| node.name.to_string()).collect(),
         pools: world.networks.iter().flat_map(Network::ranges).collect(),

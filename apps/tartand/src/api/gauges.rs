@@ -55,6 +55,7 @@ pub(super) fn collect(
     collect_kernel(view, metrics);
     metrics.fast_path.update(&view.kernel.fast_path());
     metrics.flow_log.update(&view.flows.status());
+    metrics.conntrack.update(view.conntrack.usage.entries, view.conntrack.usage.limit);
     let mut last = last.0.lock().unwrap_or_else(PoisonError::into_inner);
     collect_denied(view, metrics, &mut last);
     collect_bgp(view, &metrics.bgp, &mut last.sessions);

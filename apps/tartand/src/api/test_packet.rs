@@ -124,6 +124,7 @@ impl TestPacket {
         let id = u16::try_from(nonce & 0xffff).unwrap_or(0);
         let sockets = EchoSockets::open(id).map_err(io::Error::other)?;
         let probe = Probe {
+            vxlan: None,
             local,
             remote,
             sequence: 0,

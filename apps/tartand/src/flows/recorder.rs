@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use tartan_api::flows::{ConnectionKey, FlowQuery};
-use tartan_dataplane::policy::Direction;
+use tartan_dataplane::policy::{Direction, Epoch};
 use tartan_dataplane::{Denial, TrackedConnection};
 use tartan_decide::{World, query};
 use tartan_flows::{Described, FlowStore, Losses, Lost, Snapshot, key_of};
@@ -72,7 +72,8 @@ impl Recorder {
     ) -> Result<Recorder, FlowLogError> {
         let mut events = kernel.connection_events()?;
         let now_us = unix_micros();
-        if query::fast_path(world).is_ok() {
+        let had_fast_path = world.local.uplink().is_some_and(|uplink| kernel.has_had_fast_path(&uplink.name));
+        if had_fast_path || query::fast_path(world).is_ok() {
             events.table.counted_since_us = now_us;
         }
         events.table.cached_bytes = kernel.cached_bytes();
@@ -157,7 +158,8 @@ impl Recorder {
         {
             let length = u64::from(denial.length);
             let bytes = if packet.is_reply { [0, length] } else { [length, 0] };
-            self.store.get_mut().deny(denial.protocol, packet.ends, bytes, packet.description, unix_micros());
+            let (protocol, epoch) = (denial.protocol, Epoch::of(world.policy.epoch()));
+            self.store.get_mut().deny(protocol, packet.ends, bytes, packet.description, epoch, unix_micros());
         }
     }
 

@@ -13,10 +13,10 @@ use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};
 
 use tartan_decide::{Decision, PathState, Scope, Update, World, query};
-use tartan_kernel::EchoSockets;
-use tartan_model::{Mac, Mtu, NodeId};
+use tartan_kernel::{EchoSockets, VxlanEcho};
+use tartan_model::{IfName, Mac, Mtu, NodeId};
 use tartan_probe::{
-    Change, Echo, EchoKind, Engine, Health, Moment, PathChange, Probe, Reply, decode, encode,
+    Change, Echo, EchoKind, Engine, Health, Moment, PathChange, Probe, Reply, VxlanHeaders, decode, encode,
 };
 use tracing::{debug, warn};
 
@@ -97,7 +97,7 @@ impl Prober {
         kernel: &mut KernelSync<impl NodeKernel>,
         now: Instant,
     ) -> Vec<Duration> {
-        let moment = self.moment(now);
+        let (moment, needed_checksums) = (self.moment(now), self.needs_checksums());
         // First, so that what came while the loop was busy does not count as lost.
         self.receive_answers();
         if self.sockets.is_some() && self.engine.due().is_some_and(|due| due <= moment) {
@@ -115,6 +115,9 @@ impl Prober {
             state.apply(Update::PathState(peer, path, PathState { fault, mtu: None }));
         }
         self.unreachable.tell(state, now);
+        if self.needs_checksums() != needed_checksums {
+            state.mark_dirty(Scope::Node);
+        }
         self.engine.take_samples()
     }
 
@@ -150,6 +153,11 @@ impl Prober {
     /// Returns true if a peer answers probes in no network and no family.
     pub(crate) fn is_silent(&self, peer: &NodeId) -> bool {
         self.engine.report(peer).map(|target| target.health.is_down()).min() == Some(true)
+    }
+
+    /// Returns true if the underlay to some peer drops VXLAN packets without a UDP checksum.
+    pub(crate) fn needs_checksums(&self) -> bool {
+        self.engine.needs_checksum().next().is_some()
     }
 
     /// Whether some path leads to a peer.
@@ -204,11 +212,12 @@ impl Prober {
         if !self.engine.is_round_due(now) {
             return;
         }
-        if let Some(uplink) = world.local.uplink().filter(|_| self.engine.has_direct_paths()) {
-            self.engine.uplink_sent(kernel.kernel().sent_packets(std::slice::from_ref(&uplink.name)), now);
-        }
+        let router_links = world.local.router_links().iter().map(|link| link.name.clone());
+        let uplinks: Vec<IfName> =
+            router_links.chain(world.local.uplink().map(|it| it.name.clone())).collect();
+        self.engine.uplink_sent(kernel.kernel().sent(&uplinks), now);
         let devices = query::tunnel_devices(world);
-        let sent = kernel.kernel().sent_packets(&devices);
+        let sent = kernel.kernel().sent(&devices);
         if !self.engine.moved(sent, now) {
             return;
         }
@@ -251,6 +260,10 @@ fn replies(sockets: &EchoSockets, start: Instant) -> impl Iterator<Item = (Reply
 /// Sends a probe by the path that it is to test.
 fn send(sockets: &EchoSockets, probe: &Probe, id: u16) -> io::Result<()> {
     let message = encode(probe, id);
+    if let Some(VxlanHeaders { source, destination, vni, macs }) = probe.vxlan {
+        let (vni, addresses) = (vni.into(), [probe.local, probe.remote]);
+        return VxlanEcho { source, destination, vni, macs, addresses, message: &message }.send();
+    }
     match &probe.device {
         Some(device) => sockets.send_via(device, probe.local, probe.remote, &message),
         None => sockets.send(probe.local, probe.remote, &message),

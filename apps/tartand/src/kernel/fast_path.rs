@@ -32,6 +32,7 @@ pub(super) struct FastPathSync {
     pod_links: BTreeMap<IfName, bool>,
     /// True if the desired state may have changed.
     is_stale: bool,
+    may_encapsulate: bool,
     checked_at: Instant,
     /// The time of the next step that no event announces.
     due: Option<Instant>,
@@ -66,6 +67,7 @@ impl FastPathSync {
             usage: CacheUsage::default(),
             pod_links: BTreeMap::new(),
             is_stale: true,
+            may_encapsulate: true,
             checked_at: now,
             due: None,
             limits: LimitCheck { obstacle: None, next_read: now, is_needed: false },
@@ -89,6 +91,10 @@ impl FastPathSync {
     /// Records that a network, the uplink or a pod has changed.
     pub(super) fn mark_stale(&mut self) {
         self.is_stale = true;
+    }
+
+    pub(super) fn allow_encapsulation(&mut self, is_allowed: bool) {
+        self.is_stale |= std::mem::replace(&mut self.may_encapsulate, is_allowed) != is_allowed;
     }
 
     /// Prepares the answer to a query. For a user, who may just have removed an obstacle, all checks are repeated.
@@ -138,6 +144,7 @@ impl FastPathSync {
         mut setup: FastPathSetup,
         now: Instant,
     ) -> Result<(), String> {
+        setup.encapsulates &= self.may_encapsulate;
         self.limits.update(kernel, now);
         if kernel.has_unread_limits() {
             self.wake_at(self.limits.next_read);

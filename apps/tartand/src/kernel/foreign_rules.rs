@@ -20,6 +20,7 @@ const BACKGROUND: u32 = 5000;
 pub(super) struct ForeignRules {
     /// Each in words, with the pool whose pods it keeps from reaching each other.
     blocking: Vec<(String, Option<Cidr>)>,
+    pub(super) flowtables: Vec<String>,
     read_at: Option<Instant>,
     /// How long the last reading of rules and routes took.
     pub(super) cost: Duration,
@@ -44,6 +45,10 @@ impl ForeignRules {
     /// Reads them, which takes its time where there are many.
     pub(super) fn read(&mut self, kernel: &mut impl NodeKernel, world: &World, now: Instant) {
         self.read_at = Some(now);
+        // If nftables cannot be read, the chains below report that.
+        if let Ok(flowtables) = kernel.flowtables() {
+            self.flowtables = flowtables;
+        }
         let ranges: Vec<Cidr> =
             world.networks.iter().flat_map(|network| &network.pools).map(|pool| pool.cidr()).collect();
         let found = kernel.foreign_chains().map(|chains| obstacles(chains, &ranges));

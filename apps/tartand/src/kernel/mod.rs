@@ -293,8 +293,10 @@ impl<K: NodeKernel> KernelSync<K> {
     }
 
     /// Attaches the flow cache to the current links. Until the initial sync, the programs of a previous agent stay. Returns
-    /// true if the cache was loaded just now, which takes about 0.1 s.
-    pub(crate) fn settle_fast_path(&mut self, world: &World, now: Instant) -> bool {
+    /// true if the cache was loaded just now, which takes about 0.1 s. Without `may_encapsulate`, VXLAN devices add all outer
+    /// headers.
+    pub(crate) fn settle_fast_path(&mut self, world: &World, may_encapsulate: bool, now: Instant) -> bool {
+        self.view.fast_path.allow_encapsulation(may_encapsulate);
         let was_active = self.view.fast_path.is_active();
         if self.is_cleared || world.local.in_sync() {
             self.view.fast_path.settle(&mut self.kernel, Some(world).filter(|_| !self.is_cleared), now);
@@ -472,6 +474,11 @@ impl KernelView {
     /// Rules of others that do not let pods' packets pass.
     pub(crate) fn foreign_rules(&self) -> &[(String, Option<Cidr>)] {
         self.foreign_rules.blocking()
+    }
+
+    /// Returns other programs' nftables flowtables.
+    pub(crate) fn flowtables(&self) -> &[String] {
+        &self.foreign_rules.flowtables
     }
 
     /// Returns the routes of other programs that overlapped a pool when a user last asked.

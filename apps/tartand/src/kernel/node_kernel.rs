@@ -10,14 +10,15 @@ use std::path::Path;
 
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 use tartan_dataplane::policy::Direction;
-use tartan_dataplane::{Connection, FastPathSetup, ForeignChain, NetnsToken};
+use tartan_dataplane::{Connection, FastPathSetup, ForeignChain, NetnsToken, SysctlKey};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
     BpfError, CacheUsage, CachedBytes, ConnectionEvents, DenialLog, Denied, FastPathError, FdbUsage,
-    FlowLogError, ForeignLimit, Kernel, KernelError, Marks, NetnsError, RouteMatch, TcpConnection,
+    FlowLogError, ForeignLimit, Kernel, KernelError, Marks, NetnsError, Refused, RouteMatch, TcpConnection,
     supports_address_protocol,
 };
 use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, NoUplink, RouterLink, Uplink, UplinkChoice};
+use tartan_probe::Sent;
 use tartan_reconcile::Dataplane;
 
 /// A node's kernel.
@@ -207,8 +208,39 @@ pub trait NodeKernel: Dataplane {
         Err(FlowLogError::Unsupported)
     }
 
-    /// Restores the settings that [`NodeKernel::connection_events`] has changed.
-    fn stop_connection_events(&self) {}
+    /// Returns true if a flow cache may have forwarded packets on this uplink since the host started.
+    fn has_had_fast_path(&mut self, _uplink: &IfName) -> bool {
+        false
+    }
+
+    /// Returns the value of a sysctl that no row describes. Simulated kernels have none.
+    fn sysctl_value(&self, _key: &SysctlKey) -> Option<u32> {
+        None
+    }
+
+    /// Sets such a sysctl to 1, and watches it.
+    ///
+    /// # Errors
+    /// Fails if the sysctl does not exist or cannot be written.
+    fn enable_sysctl(&mut self, _key: &SysctlKey) -> Result<(), Refused> {
+        Ok(())
+    }
+
+    /// Returns true if a watched sysctl was written since the last call.
+    fn take_sysctl_written(&mut self) -> bool {
+        false
+    }
+
+    /// Restores the original value of such a sysctl.
+    fn release_sysctl(&mut self, _key: &SysctlKey) {}
+
+    /// Returns other programs' nftables flowtables.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be read.
+    fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
+        Ok(Vec::new())
+    }
 
     /// Returns true if the result of [`NodeKernel::foreign_limit`] may have changed.
     fn has_unread_limits(&self) -> bool {
@@ -223,8 +255,8 @@ pub trait NodeKernel: Dataplane {
         Ok(None)
     }
 
-    /// How many packets left by these devices.
-    fn sent_packets(&mut self, devices: &[IfName]) -> u64;
+    /// Returns what these devices have sent.
+    fn sent(&mut self, devices: &[IfName]) -> Sent;
 
     /// When the forwarding entries of a tunnel's device were last used.
     ///
@@ -390,8 +422,28 @@ impl NodeKernel for Kernel {
         Kernel::connection_events(self)
     }
 
-    fn stop_connection_events(&self) {
-        Kernel::stop_connection_events(self);
+    fn has_had_fast_path(&mut self, uplink: &IfName) -> bool {
+        Kernel::has_had_fast_path(self, uplink)
+    }
+
+    fn sysctl_value(&self, key: &SysctlKey) -> Option<u32> {
+        Kernel::sysctl_value(self, key)
+    }
+
+    fn enable_sysctl(&mut self, key: &SysctlKey) -> Result<(), Refused> {
+        Kernel::enable_sysctl(self, key)
+    }
+
+    fn take_sysctl_written(&mut self) -> bool {
+        Kernel::take_sysctl_written(self)
+    }
+
+    fn release_sysctl(&mut self, key: &SysctlKey) {
+        Kernel::release_sysctl(self, key);
+    }
+
+    fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
+        Kernel::flowtables(self)
     }
 
     fn has_unread_limits(&self) -> bool {
@@ -402,8 +454,9 @@ impl NodeKernel for Kernel {
         Kernel::foreign_limit(self)
     }
 
-    fn sent_packets(&mut self, devices: &[IfName]) -> u64 {
-        Kernel::sent_packets(self, devices)
+    fn sent(&mut self, devices: &[IfName]) -> Sent {
+        let [packets, bytes] = Kernel::sent(self, devices);
+        Sent { packets, bytes }
     }
 
     fn last_used(&mut self, device: &IfName) -> Result<Vec<FdbUsage>, KernelError> {

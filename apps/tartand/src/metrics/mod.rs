@@ -2,6 +2,7 @@
 
 mod authorizer;
 mod bgp;
+mod conntrack;
 mod fast_path;
 mod flow_log;
 mod mesh;
@@ -24,6 +25,7 @@ use tartan_dataplane::policy::Direction;
 
 pub(crate) use authorizer::AuthorizerMetrics;
 pub(crate) use bgp::{BgpMetrics, StateLabels};
+pub(crate) use conntrack::ConntrackMetrics;
 pub(crate) use fast_path::FastPathMetrics;
 pub(crate) use flow_log::FlowLogMetrics;
 pub(crate) use mesh::{MemberLabels, MeshMetrics, TrafficLabels};
@@ -143,6 +145,7 @@ pub struct Metrics {
     pub(crate) sleeve: SleeveMetrics,
     pub(crate) fast_path: FastPathMetrics,
     pub(crate) flow_log: FlowLogMetrics,
+    pub(crate) conntrack: ConntrackMetrics,
     pub(crate) mesh: MeshMetrics,
     pub(crate) resident: Gauge,
     pub(crate) cpu: Seconds,
@@ -193,6 +196,7 @@ impl Metrics {
             sleeve: SleeveMetrics::default(),
             fast_path: FastPathMetrics::default(),
             flow_log: FlowLogMetrics::default(),
+            conntrack: ConntrackMetrics::default(),
             mesh: MeshMetrics::default(),
             resident: Gauge::default(),
             cpu: Seconds::default(),
@@ -288,6 +292,7 @@ impl Metrics {
         self.sleeve.register(of.sub_registry_with_prefix("sleeve"));
         self.fast_path.register(of.sub_registry_with_prefix("fast_path"));
         self.flow_log.register(of.sub_registry_with_prefix("flow_log"));
+        self.conntrack.register(of.sub_registry_with_prefix("conntrack"));
         self.mesh.register(of);
         let of = self.registry.sub_registry_with_prefix("process");
         of.register_with_unit("resident_memory", "Resident memory", Unit::Bytes, self.resident.clone());

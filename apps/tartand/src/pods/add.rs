@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use tartan_api::cni::{Add, Added};
@@ -12,6 +13,7 @@ use tartan_fault::{Point, reach};
 use tartan_model::{AttachmentKey, Mac, NameError, NetnsPlace, Runtime};
 use tracing::info;
 
+use crate::conntrack::Sweeper;
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::name_status::NameStatus;
 use crate::node::random;
@@ -258,18 +260,22 @@ impl Pods {
         &mut self,
         state: &mut NodeState,
         kernel: &mut KernelSync<impl NodeKernel>,
+        sweeper: &mut Sweeper,
         names: &NameStatus,
+        now: Instant,
     ) -> bool {
-        let adds = std::mem::take(&mut self.attaching);
-        let moved = !adds.is_empty();
-        for (key, add) in adds {
+        let mut moved = false;
+        for (key, add) in std::mem::take(&mut self.attaching) {
             if (add.is_abandoned)() {
                 info!("the container runtime abandoned the ADD for container {key}; removing its interface");
                 self.abort_attach(key, state, kernel);
+                moved = true;
                 continue;
             }
-            match next_stage(&key, add.stage, state, kernel) {
-                Ok(Next::Stage(stage)) => {
+            let next = next_stage(&key, add.stage, state, kernel, sweeper, now);
+            moved |= !matches!(next, Ok(Next::Wait(_)));
+            match next {
+                Ok(Next::Stage(stage) | Next::Wait(stage)) => {
                     self.attaching.insert(key, AddInProgress { stage, ..add });
                 }
                 Ok(Next::Attached(answer)) => {
@@ -304,6 +310,8 @@ impl Pods {
 #[allow(clippy::large_enum_variant, reason = "it lives for a moment")]
 enum Next {
     Stage(Stage),
+    /// The stage is repeated when a sweep of conntrack has finished.
+    Wait(Stage),
     Attached(Added),
 }
 
@@ -312,6 +320,8 @@ fn next_stage(
     stage: Stage,
     state: &mut NodeState,
     kernel: &mut KernelSync<impl NodeKernel>,
+    sweeper: &mut Sweeper,
+    now: Instant,
 ) -> Result<Next, Failure> {
     match stage {
         Stage::Recorded => {
@@ -320,11 +330,16 @@ fn next_stage(
             let Some(Choice::Endpoint(choice)) = state.world().decide(&scope).choice else {
                 return Err(failure(FailureCode::TryAgain, deleted(key)));
             };
-            match kernel.view().incomplete(&scope, &choice.endpoint) {
-                None => Ok(Next::Stage(Stage::HostReady(choice))),
-                Some(reason) => {
-                    state.record_error(reason.clone());
-                    Err(failure(FailureCode::Kernel, reason))
+            if let Some(reason) = kernel.view().incomplete(&scope, &choice.endpoint) {
+                state.record_error(reason.clone());
+                return Err(failure(FailureCode::Kernel, reason));
+            }
+            // The pod's end is still down, so it can neither send nor receive.
+            match sweeper.admit(&choice.endpoint, state, kernel.kernel_ref(), now) {
+                Poll::Pending => Ok(Next::Wait(Stage::Recorded)),
+                Poll::Ready(Ok(())) => Ok(Next::Stage(Stage::HostReady(choice))),
+                Poll::Ready(Err(reason)) => {
+                    Err(failure(FailureCode::TryAgain, format!("pod {}: {reason}", choice.endpoint.pod)))
                 }
             }
         }

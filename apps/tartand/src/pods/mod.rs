@@ -28,6 +28,7 @@ pub use request::PodRequest;
 pub use runtimes::{DockerStatus, RuntimeReport};
 
 use crate::cluster::names;
+use crate::conntrack::Sweeper;
 use crate::kernel::{KernelSync, NodeKernel};
 use crate::name_status::NameStatus;
 use crate::reply::{Reply, failure};
@@ -139,6 +140,7 @@ impl Pods {
         &mut self,
         state: &mut NodeState,
         kernel: &mut KernelSync<impl NodeKernel>,
+        sweeper: &mut Sweeper,
         names: &NameStatus,
         now: Instant,
     ) -> bool {
@@ -149,7 +151,7 @@ impl Pods {
         }
         self.unattended.extend(state.retry_journal(now));
         let mut moved = self.advance_dels(state, kernel);
-        moved |= self.advance_adds(state, kernel, names);
+        moved |= self.advance_adds(state, kernel, sweeper, names, now);
         moved |= self.begin_adds(state, kernel, now);
         moved |= self.answer_reservations(state, now);
         self.runtimes.confirm_ports(state, kernel);

@@ -405,6 +405,7 @@ impl View<'_> {
         reports.extend(missing_sessions.iter().map(|(_, condition)| Report::of(condition)));
         reports.extend(self.sleeve_failures(false));
         reports.extend(self.unencrypted_peers());
+        reports.extend(self.full_conntrack_table());
         let others = self.kernel.other_routes().messages.iter();
         reports.extend(
             others.map(|(message, cuts)| Report::new("OtherRouteWins", message).cutting(cuts.clone())),
@@ -455,6 +456,8 @@ impl View<'_> {
         reports.extend(self.kubernetes_warnings());
         reports.extend(self.unfiltered_bridges(false));
         reports.extend(self.covered_routes());
+        reports.extend(self.flowtables());
+        reports.extend(self.peers_needing_checksums());
         reports
     }
 

@@ -207,15 +207,22 @@ impl<'a> ClusterHealth<'a> {
             let name = world.peers.name_of(&node);
             if node == world.local.id() {
                 let has_firewall = !self.view.kernel.foreign_rules().is_empty();
-                return has_firewall.then(|| {
+                let firewall = has_firewall.then(|| {
                     "a firewall of this node drops some pod traffic; see which: tartan status".into()
                 });
+                return firewall
+                    .or_else(|| Some(format!("node {name}: {}", self.view.full_conntrack_table()?.message)));
             }
             let Some(summary) = self.published(&node) else {
                 return Some(format!("the health of node {name} is unknown; --probe sends a real packet"));
             };
-            let cause = summary.conditions.iter().find(|condition| condition.is_unhealthy)?;
-            Some(format!("node {name} is unhealthy: {}", cause.message))
+            let mut conditions = summary.conditions.iter();
+            let cause = conditions.find(|it| it.is_unhealthy || it.code == "ConntrackTableFull")?;
+            Some(format!(
+                "node {name}{}: {}",
+                if cause.is_unhealthy { " is unhealthy" } else { "" },
+                cause.message
+            ))
         })
     }
 }

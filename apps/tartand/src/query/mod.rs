@@ -1,6 +1,7 @@
 //! What the agent answers to those who only want to know.
 
 mod conditions;
+mod conntrack;
 mod containers;
 mod denied;
 mod encryption;
@@ -30,6 +31,7 @@ pub(crate) use plan::Assumption;
 pub(crate) use proposal::NetworkProposal;
 
 use crate::cluster::{ClusterSync, KnownNode, KnownNodes, Members};
+use crate::conntrack::Conntrack;
 use crate::denials::DenialLog;
 use crate::flows::FlowLog;
 use crate::health::Prober;
@@ -47,6 +49,7 @@ use crate::tunnel::{PasswordTrial, Tunnel};
 pub struct View<'a> {
     pub(crate) state: &'a NodeState,
     pub(crate) kernel: &'a KernelView,
+    pub(crate) conntrack: &'a Conntrack,
     pub(crate) routing: &'a Routing,
     pub(crate) pods: &'a Pods,
     pub(crate) proxies: &'a Proxies,

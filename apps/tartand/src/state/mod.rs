@@ -14,6 +14,7 @@ use tartan_decide::{
 use tartan_model::{AttachmentKey, HostPort, InterfaceAddress};
 use tracing::{error, warn};
 
+pub(crate) use arrivals::{Arrival, Handovers};
 pub use journal::Journal;
 pub(crate) use journal::leads_there;
 pub(crate) use object::{is_about_networks, is_current};
@@ -31,6 +32,7 @@ pub struct NodeState {
     dirty: BTreeSet<Scope>,
     /// What cannot be done, by the scope that wants it.
     conditions: BTreeMap<Scope, Vec<Condition>>,
+    handovers: Handovers,
     /// Until when released addresses rest.
     rests: BTreeMap<AddressInBlock, Instant>,
     /// With its time in milliseconds since 1970.
@@ -53,6 +55,7 @@ impl NodeState {
             journal,
             dirty: BTreeSet::from([Scope::Node]),
             conditions: BTreeMap::new(),
+            handovers: Handovers::default(),
             rests: BTreeMap::new(),
             last_error: None,
             started: SystemTime::now(),
@@ -92,7 +95,7 @@ impl NodeState {
 
     /// Applies an update that cannot be refused. Returns false if a choice that it led to could not be written down.
     pub(crate) fn apply(&mut self, mut update: Update) -> bool {
-        arrivals::stamp(&mut update, &self.world, unix_millis);
+        self.handovers.note(&mut update, &self.world);
         match self.world.apply(update) {
             Ok(effects) => self.take(effects),
             Err(refused) => {
@@ -171,6 +174,10 @@ impl NodeState {
         let effects = self.world.finish_batch();
         self.take(effects);
         std::mem::take(&mut self.dirty)
+    }
+
+    pub(crate) fn take_handovers(&mut self) -> Handovers {
+        std::mem::take(&mut self.handovers)
     }
 
     /// Takes what has changed since the last time, as far as answers to proxies depend on it.

@@ -120,7 +120,7 @@ impl Allocations {
 
     /// Returns the blocks that this node holds or has assigned addresses from, even if the store has lost them. A block may occur
     /// twice.
-    pub(crate) fn own_blocks(&self) -> impl Iterator<Item = (&NetworkName, &Cidr)> {
+    pub fn own_blocks(&self) -> impl Iterator<Item = (&NetworkName, &Cidr)> {
         let in_use = self.addresses.iter().filter(|(_, all)| all.used() > 0).map(|(key, _)| key);
         self.held.iter().chain(in_use).map(|(network, block)| (network, block))
     }

@@ -1,12 +1,12 @@
 //! Determines what the health prober tests. Probes run from this node's own address in each network to the peer's.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddrV4};
 
-use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mtu, Node, Path};
-use tartan_objects::network::Network;
+use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Node, Path};
+use tartan_objects::network::{FastPath, Network, VxlanDriver};
 use tartan_paths::SelectedPath;
-use tartan_probe::ProbeTarget;
+use tartan_probe::{ProbeTarget, VxlanHeaders};
 
 use crate::segment::vxlan_port;
 use crate::{Choice, Decision, PeerRoutes, RetriedPath, World, paths};
@@ -55,6 +55,7 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
             local: source_with_same_paths(world, network, block).or(*source)?,
             remote,
             full: paths::pod_mtu(world, network).map_or(whole, |mtu| mtu.min(whole)),
+            vxlan: cached_headers(world, network, peer, path).filter(|_| device.is_none()),
             device,
             underlay: Some((path.underlay.local, path.underlay.remote))
                 .filter(|(_, remote)| peer.address(path.underlay.family) == Some(*remote)),
@@ -71,6 +72,28 @@ fn targets_of(world: &World, peer: &Node, routes: &PeerRoutes) -> Vec<ProbeTarge
     let paths = [(&routes.selected, None)].into_iter().chain(retried);
     let all = paths.flat_map(|(path, device)| Family::ALL.map(|it| target(path, device.clone(), it)));
     all.flatten().collect()
+}
+
+/// Returns the headers with which the fast path may encapsulate packets on a path, or `None` if it never does.
+fn cached_headers(
+    world: &World,
+    network: &Network,
+    peer: &Node,
+    path: &SelectedPath,
+) -> Option<VxlanHeaders> {
+    let (IpAddr::V4(source), IpAddr::V4(remote)) = (path.underlay.local, path.underlay.remote) else {
+        return None;
+    };
+    let is_cached = path.path == Path::Vxlan
+        && network.fast_path == FastPath::Auto
+        && network.vxlan.driver == VxlanDriver::Kernel
+        && !paths::is_encrypted_to(world, peer);
+    is_cached.then(|| VxlanHeaders {
+        source,
+        destination: SocketAddrV4::new(remote, network.vxlan.port.get()),
+        vni: network.vxlan.vni,
+        macs: [world.local.id(), peer.id].map(|node| Mac::of_node(&node)),
+    })
 }
 
 /// Returns this node's address in a block that has the same paths as a peer's block. The reply to a probe from another pool would

@@ -134,7 +134,8 @@ impl PolicyState {
         &self.warnings
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
+    /// Returns the number of policy epochs that have begun.
+    pub fn epoch(&self) -> u64 {
         self.epoch
     }
 

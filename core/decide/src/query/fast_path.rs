@@ -43,13 +43,14 @@ pub fn fast_path(world: &World) -> Result<FastPathSetup, NoFastPath> {
         tunnels: tunnels.collect(),
         uplink: world.local.uplink().map(|uplink| uplink.name.clone()),
         router_links: world.local.router_links().iter().map(|link| link.name.clone()).collect(),
+        encapsulates: true,
         decapsulates: !world.networks.is_encrypted(),
         counts_bytes: world.networks.iter().any(|network| network.flow_log),
     })
 }
 
 /// Returns true if the kernel tracks connections. That covers the whole node, whichever network enables it.
-pub(crate) fn tracks_connections(world: &World) -> bool {
+pub fn tracks_connections(world: &World) -> bool {
     served(world).any(|it| it.policy || it.ranges().any(|range| it.masquerades(&range)))
 }
 

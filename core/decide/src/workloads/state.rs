@@ -214,7 +214,7 @@ impl Workloads {
     }
 
     /// Returns one of the [`Workloads::remote_endpoints`].
-    pub(crate) fn remote_endpoint(
+    pub fn remote_endpoint(
         &self,
         node: NodeId,
         key: &AttachmentKey,

@@ -22,10 +22,6 @@ const NEW_BUFFER_SIZE: usize = 2 << 20;
 const DESTROY_BUFFER_SIZE: usize = 16 << 20;
 const MAX_EVENT_SIZE: usize = 4096;
 
-/// By default, the kernel omits events for entries that were created while nobody listened, such as during a restart.
-const SWITCHES: [SysctlKey; 3] =
-    [SysctlKey::ConntrackEvents, SysctlKey::ConntrackAccounting, SysctlKey::ConntrackTimestamps];
-
 /// The reason why a node cannot record connections.
 #[derive(Debug, Error)]
 pub enum FlowLogError {
@@ -51,19 +47,22 @@ pub struct ConnectionEvents {
 }
 
 impl ConnectionEvents {
+    /// The sysctls that must be 1. By default, the kernel omits events for entries that were created while nobody listened, such
+    /// as during a restart.
+    pub const SWITCHES: [SysctlKey; 3] =
+        [SysctlKey::ConntrackEvents, SysctlKey::ConntrackAccounting, SysctlKey::ConntrackTimestamps];
+
     /// Makes conntrack count bytes, record times and send events, and subscribes to them.
     pub(crate) fn open(settings: &Settings) -> Result<ConnectionEvents, FlowLogError> {
         let timeout = |key: SysctlKey| {
-            let found =
-                settings.read(None, std::slice::from_ref(&key)).ok().and_then(|mut found| found.pop());
             let missing = || FlowLogError::Sysctl(key.path(), Refused::from_errno(libc::ENOENT));
-            found.map(|found| Duration::from_secs(found.value.into())).ok_or_else(missing)
+            settings.value(None, &key).map(|seconds| Duration::from_secs(seconds.into())).ok_or_else(missing)
         };
         // Subscribing loads the kernel's modules, which bring the sysctls.
         let started = subscribe(NFNLGRP_CONNTRACK_NEW, NEW_BUFFER_SIZE)?;
         let destroyed = subscribe(NFNLGRP_CONNTRACK_DESTROY, DESTROY_BUFFER_SIZE)?;
         let timeouts = [timeout(SysctlKey::TcpTimeoutTimeWait)?, timeout(SysctlKey::TcpTimeoutClose)?];
-        for key in SWITCHES {
+        for key in ConnectionEvents::SWITCHES {
             let path = key.path();
             settings
                 .set(None, &Sysctl { key, value: 1 })
@@ -71,15 +70,6 @@ impl ConnectionEvents {
         }
         let table = ConnectionTable { timeouts, cached_bytes: None, counted_since_us: 0 };
         Ok(ConnectionEvents { table, started, destroyed, buffer: Vec::with_capacity(MAX_EVENT_SIZE) })
-    }
-
-    /// Restores the sysctls that [`ConnectionEvents::open`] has changed, also in a previous agent.
-    pub(crate) fn restore_sysctls(settings: &Settings) {
-        for key in SWITCHES {
-            if let Err(error) = settings.release(&key) {
-                tracing::warn!("cannot restore the sysctl {}: {error}", key.path());
-            }
-        }
     }
 
     /// Returns the next connection that has begun, without times or bytes. Returns `None` if no event is waiting.

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use tartan_bpf::{CachedBytes, connection_id};
 use tartan_dataplane::TrackedConnection;
+use tartan_dataplane::policy::Epoch;
 
 use super::{
-    CTA_IP_V4_DST, CTA_IP_V4_SRC, CTA_IP_V6_DST, CTA_IP_V6_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM,
-    CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE, CTA_STATUS, CTA_TIMEOUT,
-    CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY, Conntrack, IPS_SEEN_REPLY,
+    CTA_ID, CTA_IP_V4_DST, CTA_IP_V4_SRC, CTA_IP_V6_DST, CTA_IP_V6_SRC, CTA_MARK, CTA_PROTO_DST_PORT,
+    CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE, CTA_STATUS,
+    CTA_TIMEOUT, CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY, Conntrack, IPS_SEEN_REPLY,
 };
 use crate::KernelError;
 use crate::rtnl::Message;
@@ -19,10 +20,9 @@ use crate::wire::{self, Attributes};
 // linux/netfilter/nfnetlink_conntrack.h
 const CTA_COUNTERS_ORIG: u16 = 9;
 const CTA_COUNTERS_REPLY: u16 = 10;
-const CTA_ID: u16 = 12;
-const CTA_TIMESTAMP: u16 = 20;
+pub(super) const CTA_TIMESTAMP: u16 = 20;
 const CTA_COUNTERS_BYTES: u16 = 2;
-const CTA_TIMESTAMP_START: u16 = 1;
+pub(super) const CTA_TIMESTAMP_START: u16 = 1;
 const CTA_TIMESTAMP_STOP: u16 = 2;
 const CTA_PROTO_ICMP_ID: u16 = 4;
 const CTA_PROTO_ICMP_TYPE: u16 = 5;
@@ -147,6 +147,7 @@ impl ConnectionTable {
             is_answered: field(CTA_STATUS)
                 .and_then(wire::be_u32)
                 .is_some_and(|status| status & IPS_SEEN_REPLY != 0),
+            allowed_in: field(CTA_MARK).and_then(wire::be_u32).and_then(Epoch::of_mark),
             bytes: bytes[0].zip(bytes[1]).map(<[u64; 2]>::from),
         })
     }

@@ -30,7 +30,9 @@ impl LinkHooks<'_> {
     pub(crate) fn attach(&mut self, cache: &FlowCache, role: LinkRole) -> Result<Attached, KernelError> {
         let mut filters = tc::filters(self.rtnl, self.link)?;
         // Cached packets skip the classifiers of pods' links and of VXLAN devices.
-        if role != LinkRole::Uplink && filters.iter().any(|filter| filter.own_program.is_none()) {
+        if matches!(role, LinkRole::Pod | LinkRole::Tunnel)
+            && filters.iter().any(|filter| filter.own_program.is_none())
+        {
             return Ok(Attached::No);
         }
         let is_missing = |filters: &[Filter], hook| {
@@ -73,15 +75,21 @@ impl LinkHooks<'_> {
     }
 
     /// Removes the cache's programs of any agent. A link that needs a BPF guard keeps one. The qdisc stays, because deleting it
-    /// would drop packets.
-    pub(crate) fn detach(&mut self) -> Result<(), KernelError> {
+    /// would drop packets. Returns true if the link had the cache.
+    pub(crate) fn detach(&mut self) -> Result<bool, KernelError> {
         let filters = tc::filters(self.rtnl, self.link)?;
         if let Some(guards) = self.guards {
             guards.remove_cache(self.link)?;
         }
         let own = filters.iter().filter(|filter| filter.own_program.is_some()).map(|filter| filter.slot);
         let mut removed = own.filter(|slot| self.guards.is_none() || slot.priority == LAST_PRIORITY);
-        Ok(removed.try_for_each(Slot::clear)?)
+        removed.try_for_each(Slot::clear)?;
+        Ok(egress_program(&filters).is_some())
+    }
+
+    /// Returns the ID of the cache's program for the link's egress, of any agent.
+    pub(crate) fn egress_program(&mut self) -> Option<u32> {
+        egress_program(&tc::filters(self.rtnl, self.link).ok()?)
     }
 
     /// Removes the cache's programs from an uplink, and the qdisc if Tartan has added it and no other program uses it.
@@ -109,4 +117,11 @@ impl LinkHooks<'_> {
             source,
         }
     }
+}
+
+fn egress_program(filters: &[Filter]) -> Option<u32> {
+    filters
+        .iter()
+        .filter(|filter| filter.slot.priority == LAST_PRIORITY)
+        .find_map(|filter| filter.own_program)
 }

@@ -1,5 +1,5 @@
-//! Finds other programs' nftables rules that must see every forwarded packet: rate limits, quotas and queues. The flow cache
-//! would bypass them.
+//! Finds other programs' nftables rules that must see every forwarded packet: rate limits, quotas, queues, and matches that
+//! count or sample packets. The flow cache would bypass them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,6 +20,9 @@ const NFTA_OBJREF_IMM_TYPE: u16 = 1;
 const NFTA_OBJREF_SET_NAME: u16 = 4;
 const NFT_OBJECT_QUOTA: u32 = 2;
 const NFT_OBJECT_LIMIT: u32 = 4;
+/// `NFT_CT_PKTS`, `NFT_CT_BYTES` and `NFT_CT_AVGPKT`.
+const CT_COUNTERS: [u32; 3] = [14, 15, 16];
+const NFT_META_PRANDOM: u32 = 24;
 
 /// A rule that needs every packet of a flow.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +38,8 @@ enum Kind {
     RateLimit,
     Quota,
     Queue,
+    Count,
+    Sample,
 }
 
 /// The effect of an expression on the search.
@@ -145,14 +150,20 @@ fn findings_of_rule(body: &[u8]) -> Option<(String, Vec<Finding>)> {
 fn finding(expression: &[u8]) -> Option<Finding> {
     let data = find(expression, NFTA_EXPR_DATA).unwrap_or_default();
     let set = |kind| text(data, kind).map(str::to_owned);
+    let number = |kind| be_u32(find(data, kind)?);
     match text(expression, NFTA_EXPR_NAME)? {
         "limit" => Some(Finding::Limit(Kind::RateLimit)),
         "quota" => Some(Finding::Limit(Kind::Quota)),
         "queue" => Some(Finding::Limit(Kind::Queue)),
+        "ct" => CT_COUNTERS.contains(&number(NFTA_CT_KEY)?).then_some(Finding::Limit(Kind::Count)),
+        "numgen" => Some(Finding::Limit(Kind::Sample)),
+        "meta" => (number(NFTA_META_KEY)? == NFT_META_PRANDOM).then_some(Finding::Limit(Kind::Sample)),
         // The extensions of iptables.
         "match" => match text(data, NFTA_MATCH_NAME)? {
-            "limit" | "hashlimit" => Some(Finding::Limit(Kind::RateLimit)),
-            "quota" => Some(Finding::Limit(Kind::Quota)),
+            "limit" | "hashlimit" | "recent" | "rateest" => Some(Finding::Limit(Kind::RateLimit)),
+            "quota" | "quota2" => Some(Finding::Limit(Kind::Quota)),
+            "connbytes" => Some(Finding::Limit(Kind::Count)),
+            "statistic" => Some(Finding::Limit(Kind::Sample)),
             _ => None,
         },
         "target" => (text(data, NFTA_TARGET_NAME)? == "NFQUEUE").then_some(Finding::Limit(Kind::Queue)),
@@ -215,6 +226,8 @@ impl fmt::Display for ForeignLimit {
             Kind::RateLimit => "a rate limit",
             Kind::Quota => "a quota",
             Kind::Queue => "a queue to userspace",
+            Kind::Count => "a match on a connection's bytes or packets",
+            Kind::Sample => "a match that samples packets",
         };
         write!(f, "chain {chain} of table {family} {table} has {kind}, which cached packets would bypass")
     }

@@ -26,7 +26,7 @@ use tartan_dataplane::{Connection, Notice, Step, StepError};
 use super::ruleset::{OWNED, is_table_conflict, read_error, table_error};
 use super::socket::Nftables;
 use super::uapi::NFTA_TABLE_NAME;
-use crate::conntrack::{Conntrack, Flow, MarkFilter};
+use crate::conntrack::{Conntrack, MarkFilter};
 use crate::wire;
 use crate::{KernelError, Refused, TcpConnection};
 pub(crate) use layout::{LOG_GROUP, log_prefix};
@@ -138,14 +138,6 @@ impl Policy {
     /// Fails if the conntrack table cannot be dumped.
     pub(crate) fn connections(&mut self) -> Result<Vec<Connection>, KernelError> {
         self.connections.in_use()
-    }
-
-    /// Deletes the conntrack entries that match the predicate.
-    ///
-    /// # Errors
-    /// Fails if the conntrack table cannot be dumped, or if an entry cannot be deleted.
-    pub(crate) fn delete_connections(&mut self, predicate: &dyn Fn(Flow) -> bool) -> Result<(), KernelError> {
-        self.connections.delete_matching(predicate)
     }
 
     fn read_table(&mut self) -> Result<Option<TableContents>, KernelError> {

@@ -206,6 +206,10 @@ impl Ruleset {
         foreign::read(&mut self.nft)
     }
 
+    pub(crate) fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
+        foreign::flowtables(&mut self.nft)
+    }
+
     /// Returns a rate limit or quota in other programs' rules for forwarded packets.
     pub(crate) fn foreign_limit(&mut self) -> Result<Option<ForeignLimit>, KernelError> {
         limits::find_any(&mut self.nft)

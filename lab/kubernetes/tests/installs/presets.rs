@@ -89,9 +89,12 @@ fn weave_is_one_encrypted_segment_and_relays() {
             "nft 'table inet cut {{ chain in {{ type filter hook prerouting priority -400; ip saddr {ipv4} drop; ip6 saddr {ipv6} drop; }}; }}'"
         ))
         .unwrap();
+        // A query changes an agent's probes, so packets must pass before the first one.
+        wait_until("the pods reach each other again", PATIENCE, || {
+            ask(&one.netns, two.addresses[0], 80).is_some()
+        });
         wait_until("the control plane's node relays", PATIENCE, || {
             cluster.ok(&["tartan", "peers", "--node", "n2"]).contains("relay")
-                && ask(&one.netns, two.addresses[0], 80).is_some()
         });
     });
 }

@@ -54,6 +54,7 @@ pub(crate) fn few_blocks(_: &Stand) -> String {
     let pools = "pools=[{cidr: 10.9.0.0/22, blockSize: 24}]";
     let args = ["--store", "etcd", "--nodes", "4", "--pods", "1", "--set", pools];
     let lab = Lab::beside("t-accept11", &args);
+    assert!(lab.full_within(PATIENCE).is_some(), "every node knows the blocks of the others");
     let rows = lab.ask("n1", &["ipam"]);
     let mut owners: Vec<&str> =
         rows.as_array().unwrap().iter().map(|row| row["node"].as_str().unwrap()).collect();
@@ -135,6 +136,7 @@ pub(crate) fn compacted(stand: &Stand) -> String {
 pub(crate) fn ipv6_only(_: &Stand) -> String {
     let args = ["--store", "etcd", "--nodes", "2", "--pods", "1", "--family", "ipv6", "--underlay", "ipv6"];
     let lab = Lab::beside("t-accept18", &args);
+    assert!(lab.full_within(PATIENCE).is_some(), "every node knows the blocks of the others");
     let rows = lab.ask("n1", &["ipam"]);
     let blocks: Vec<&str> =
         rows.as_array().unwrap().iter().map(|row| row["block"].as_str().unwrap()).collect();

@@ -17,6 +17,16 @@ fn add_pod(lab: &Lab, node: &str, pod: &str) -> bool {
     lab.lab(&["pod", "add", pod, "--node", node]).code == 0
 }
 
+/// Waits until `n1` knows at least this many blocks.
+#[track_caller]
+fn wait_for_blocks(lab: &Lab, count: usize) {
+    wait_until(&format!("n1 knows {count} blocks"), SOON, || {
+        let blocks = ["n1", "n2", "n3"].into_iter().flat_map(|node| lab.blocks("n1", node));
+        // A borrowed address is listed as a block, too.
+        blocks.filter(|block| !block.ends_with("/32")).count() >= count
+    });
+}
+
 fn fill_on_etcd(seed: u64) {
     let (lab, programs) = (one_block("3"), programs());
     let nodes = ["n1", "n2", "n3"].map(|node| (node, programs.as_path()));
@@ -40,6 +50,7 @@ fn three_nodes_fill_one_block_with_many_seeds() {
 fn older_agents_do_not_lend() {
     let Some(old) = programs_of_54023dff() else { return };
     let lab = up("--store etcd --nodes 3 --pods 1 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
+    wait_for_blocks(&lab, 3);
     lab.restart_agent_of(old.path(), "n3");
     let tenth = |node: &str| {
         let block: Cidr = lab.blocks("n1", node)[0].parse().unwrap();
@@ -71,6 +82,7 @@ fn older_agents_do_not_lend() {
 fn loans_that_an_older_agent_can_misuse_are_reported() {
     let Some(old) = programs_of_54023dff() else { return };
     let lab = up("--store etcd --nodes 3 --pods 0 --set pools=[{\"cidr\":\"10.9.0.0/26\",\"blockSize\":28}]");
+    wait_for_blocks(&lab, 3);
     let mut nodes = ["n1", "n2", "n3"];
     nodes.sort_by_key(|node| lab.blocks("n1", node)[0].parse::<Cidr>().unwrap());
     let [lender, borrower, third] = nodes;
@@ -209,6 +221,7 @@ fn a_dead_lender_is_passed_over() {
             "pools=[{cidr: 10.9.0.0/27, blockSize: 28}]",
         ],
     );
+    wait_for_blocks(&lab, 2);
     let owner = |block: &str| {
         ["n1", "n2", "n3"]
             .into_iter()

@@ -3,18 +3,17 @@
 use serde_json::Value;
 use tartan_scenarios::{Lab, wait_until};
 
-use crate::{TOLD, assert_has, eventually, fault, log, on_n1, up};
+use crate::{TOLD, assert_has, eventually, fault, log, on_n1, up, wait_for_pods, wait_for_states};
 
 const FORWARD_CHAIN: &str =
     "add table inet other; add chain inet other c { type filter hook forward priority 0;";
 
-/// Waits until `n1` lists these states for all nodes.
+/// Waits until `n1` knows a block of `n2`, and returns the first one.
 #[track_caller]
-fn wait_for_states(lab: &Lab, expected: [&str; 3]) {
-    wait_until(&format!("the nodes are {expected:?}"), 3 * TOLD, || {
-        let nodes = on_n1(lab, "nodes -o json").json();
-        nodes.as_array().unwrap().iter().map(|node| node["state"].as_str().unwrap()).eq(expected)
-    });
+fn block_of_n2(lab: &Lab) -> String {
+    let block = lab.blocks("n2", "n2").remove(0);
+    wait_until("n1 knows the block of n2", TOLD, || lab.blocks("n1", "n2").contains(&block));
+    block
 }
 
 #[test]
@@ -22,6 +21,7 @@ fn the_clients_node_names_a_firewall_on_the_servers_node() {
     for store in ["sqlite", "etcd", "gossip"] {
         let lab = up(&format!("--nodes 3 --pods 1 --store {store}"));
         wait_for_states(&lab, ["healthy"; 3]);
+        wait_for_pods(&lab, &["p2", "p3"]);
         eventually(&lab, "explain p1 p3:80 --probe", 0, &["allowed", "the server answered"]);
 
         lab.on_node("n3", &["nft", &format!("{FORWARD_CHAIN} policy drop; }}")]);
@@ -42,6 +42,8 @@ fn the_clients_node_names_a_firewall_on_the_servers_node() {
 #[test]
 fn a_real_packet_finds_a_dropped_port_and_explain_finds_a_foreign_route() {
     let lab = up("--nodes 2 --pods 1 --family dual");
+    wait_for_states(&lab, ["healthy"; 2]);
+    wait_for_pods(&lab, &["p2"]);
     lab.on_node("n2", &["nft", &format!("{FORWARD_CHAIN} }}; add rule inet other c tcp dport 80 drop")]);
     lab.on_node("n2", &["nft", "add rule inet other c udp dport 53 reject"]);
     for family in ["ipv4", "ipv6"] {
@@ -56,7 +58,7 @@ fn a_real_packet_finds_a_dropped_port_and_explain_finds_a_foreign_route() {
     }
     lab.on_node("n2", &["nft", "delete table inet other"]);
 
-    let half = lab.blocks("n1", "n2")[0].replace("/24", "/25");
+    let half = block_of_n2(&lab).replace("/24", "/25");
     lab.on_node("n1", &["ip", "route", "add", &half, "dev", "eth0"]);
     eventually(&lab, "explain p1 p2:80", 1, &[&half]);
     eventually(&lab, "check connectivity", 1, &[&half]);
@@ -105,7 +107,7 @@ fn a_dead_peer_and_a_fallback_path_make_a_node_degraded() {
 #[test]
 fn repairs_are_logged() {
     let lab = up("--nodes 2 --pods 1");
-    let block = &lab.blocks("n1", "n2")[0];
+    let block = &block_of_n2(&lab);
     lab.on_node("n1", &["ip", "route", "del", block]);
     wait_until("the route is logged", TOLD, || log(&lab, "n1").contains(&format!("restored route {block}")));
     lab.on_node("n1", &["ip", "link", "del", "tartan.1"]);
@@ -116,7 +118,7 @@ fn repairs_are_logged() {
 #[test]
 fn a_more_specific_route_to_the_right_node_is_no_fault() {
     let lab = up("--nodes 2 --pods 1 --set paths=[direct]");
-    let half = lab.blocks("n1", "n2")[0].replace("/24", "/25");
+    let half = block_of_n2(&lab).replace("/24", "/25");
     lab.on_node("n1", &["ip", "route", "add", &half, "via", "172.30.0.2"]);
     assert!(!on_n1(&lab, "status").stdout.contains(&half));
     lab.on_node("n1", &["ip", "route", "replace", &half, "via", "172.30.0.99"]);

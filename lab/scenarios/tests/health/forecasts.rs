@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tartan_scenarios::policies::{add_pods, only_from};
 use tartan_scenarios::{Lab, wait_until};
 
-use crate::{TOLD, assert_has, eventually, fault, on_n1, up, with_file};
+use crate::{TOLD, assert_has, eventually, fault, on_n1, up, wait_for_pods, wait_for_states, with_file};
 
 /// Returns the lab's network with one key changed.
 fn network_with(lab: &Lab, key: &str, value: impl Into<Value>) -> String {
@@ -18,7 +18,8 @@ fn network_with(lab: &Lab, key: &str, value: impl Into<Value>) -> String {
 #[test]
 fn effects_come_first_and_outages_fail_the_check() {
     let lab = up("--nodes 2 --pods 1");
-    wait_until("n2 has published its health", TOLD, || lab.ask("n1", &["nodes"])[1]["state"] == "healthy");
+    wait_for_states(&lab, ["healthy"; 2]);
+    wait_for_pods(&lab, &["p2"]);
     let smaller = network_with(&lab, "mtu", 1300);
     let plan = with_file(&lab, "plan --check", &smaller).ok().stdout;
     assert!(plan.starts_with("network default: mtu 1450 -> 1300\n") && !plan.contains("tartan.1"), "{plan}");
@@ -47,6 +48,7 @@ fn effects_come_first_and_outages_fail_the_check() {
 #[test]
 fn a_change_of_paths_passes_the_check_only_if_a_path_is_known_to_work() {
     let lab = up("--nodes 3 --pods 1");
+    wait_for_states(&lab, ["healthy"; 3]);
     let check = |key: &str, value: Value| with_file(&lab, "plan --check", &network_with(&lab, key, value));
     assert_has(&check("pools", json!([{"cidr": "10.244.0.0/15"}])), 0, &["10.244.0.0/15"]);
     assert_has(&check("paths", json!(["direct", "vxlan"])), 0, &[]);
@@ -74,6 +76,7 @@ fn a_change_of_paths_passes_the_check_only_if_a_path_is_known_to_work() {
 fn typing_mistakes_in_policies_are_named() {
     let lab = up("--preset canal --nodes 2 --pods 0");
     add_pods(&lab, &["clinet@n1", "web@n2"]);
+    wait_for_pods(&lab, &["web"]);
     for verb in ["plan", "apply"] {
         assert_has(&with_file(&lab, verb, &only_from("wbe", &[])), 0, &["app=wbe matches no pod"]);
     }
@@ -91,6 +94,7 @@ fn typing_mistakes_in_policies_are_named() {
 #[test]
 fn running_pods_go_on_when_their_segment_becomes_routed() {
     let lab = up("--preset weave --nodes 2 --pods 1");
+    wait_for_pods(&lab, &["p2"]);
     let routed = network_with(&lab, "attachment", "routed");
     assert_has(
         &with_file(&lab, "apply --wait", &routed),

@@ -89,6 +89,23 @@ fn eventually(lab: &Lab, words: &str, code: i32, texts: &[&str]) -> Run {
     run
 }
 
+/// Waits until `n1` lists these states for all nodes. Other nodes publish theirs with a delay.
+#[track_caller]
+fn wait_for_states<const N: usize>(lab: &Lab, expected: [&str; N]) {
+    wait_until(&format!("the nodes are {expected:?}"), 3 * TOLD, || {
+        let nodes = on_n1(lab, "nodes -o json").json();
+        nodes.as_array().unwrap().iter().map(|node| node["state"].as_str().unwrap()).eq(expected)
+    });
+}
+
+/// Waits until `n1` knows these pods of the namespace `default`.
+#[track_caller]
+fn wait_for_pods(lab: &Lab, pods: &[&str]) {
+    for pod in pods {
+        eventually(lab, "pods", 0, &[&format!("default/{pod}")]);
+    }
+}
+
 fn log(lab: &Lab, node: &str) -> String {
     fs::read_to_string(lab.file(node, "tartand.log")).unwrap()
 }

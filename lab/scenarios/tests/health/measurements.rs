@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tartan_scenarios::{Lab, Probe, wait_until};
+use tartan_scenarios::{Lab, Place, Probe, wait_until};
 
 use crate::{TOLD, all_work, assert_has, eventually, fault, on_n1, peer, up, with_file};
 
@@ -76,8 +76,14 @@ fn a_lossy_link_is_left_for_a_relay() {
     all_work(&lab);
     let stream =
         || Probe::start(&lab.netns("default_p1"), lab.addresses("default/p2")[0], Duration::from_millis(10));
+    let [p1, p2] = ["p1", "p2"].map(|pod| Place::pod(&lab, pod));
     let traffic = stream();
     fault(&lab, "loss n1 n2 20");
+    // A query changes an agent's probes, so none is sent until the loss has ended. The lossy link passes 50 datagrams in a row
+    // in one of 70,000 attempts.
+    wait_until("no datagram is lost in either direction", 3 * TOLD, || {
+        (0..50).all(|_| p1.reaches(&p2, 9000) && p2.reaches(&p1, 9000))
+    });
     for (node, other) in [("n1", "n2"), ("n2", "n1")] {
         wait_until("n3 relays", 3 * TOLD, || peer(&lab, node, other)["via"] == "n3");
     }

@@ -6,7 +6,7 @@ use tartan_scenarios::policies::{add_pods, apply, only_from};
 use tartan_scenarios::{Lab, Run, run_command, wait_until};
 use tempfile::TempDir;
 
-use crate::{TOLD, all_work, eventually, fault, on_n1, up};
+use crate::{TOLD, all_work, eventually, fault, on_n1, up, wait_for_pods, wait_for_states};
 
 /// The marker that the shell prints after the command exits.
 const END: &str = "exit code";
@@ -82,6 +82,11 @@ fn no_table_of_a_dual_stack_lab_wraps() {
         add_pods(&lab, &["client@n1", "web@n2"]);
         apply(&lab, &only_from("web", &[]));
         all_work(&lab);
+        wait_for_pods(&lab, &["p2", "p3", "web"]);
+        if preset == "calico" {
+            // The snapshot has the state of each node.
+            wait_for_states(&lab, ["healthy"; 3]);
+        }
         on_n1(&lab, "explain client web:80 --probe --family ipv6");
         let screen = |words: &str| Terminal::run(&lab, "", words).screen();
         let screens: Vec<(&str, String)> =

@@ -2,7 +2,7 @@
 
 use tartan_scenarios::policies::{add_pods, apply, only_from};
 
-use crate::{assert_has, eventually, on_n1, up};
+use crate::{assert_has, eventually, on_n1, up, wait_for_pods};
 
 #[test]
 fn pods_of_all_nodes_are_listed_and_explained_in_every_preset() {
@@ -21,6 +21,7 @@ fn pods_of_all_nodes_are_listed_and_explained_in_every_preset() {
 fn lists_are_complete_and_mistakes_get_a_suggestion() {
     let lab = up("--preset canal --nodes 2 --pods 0");
     add_pods(&lab, &["client@n1", "web@n2"]);
+    wait_for_pods(&lab, &["web"]);
     apply(&lab, &only_from("web", &["client"]));
     assert_has(&on_n1(&lab, "pods -n default"), 0, &["client"]);
     assert_eq!(on_n1(&lab, "pods -n shop -o json").json(), serde_json::json!([]));

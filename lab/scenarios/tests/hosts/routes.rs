@@ -37,7 +37,7 @@ fn routes_and_rules_that_win_elsewhere_are_named() {
     let lab = Lab::up("t-hosts", &["--nodes", "2", "--pods", "1"]);
     assert_eq!(told(&lab, "n1", "OtherRouteWins"), "");
     let vpn = "ip link add wg0 type veth peer name wg1; ip link set wg0 up; ip link set wg1 up";
-    let half = lab.blocks("n1", "n2")[0].replace("/24", "/25");
+    let half = lab.blocks("n2", "n2")[0].replace("/24", "/25");
     sh(&lab, "n1", &format!("{vpn}; ip route add {half} dev wg0"));
     let told_of = |word: &str| {
         let named = || told(&lab, "n1", "OtherRouteWins");

@@ -49,6 +49,7 @@ fn is_running(pid: i32) -> bool {
 #[test]
 fn a_node_that_leaves_is_forgotten_at_once() {
     let lab = Lab::up("t-leave", &["--nodes", "3", "--pods", "1", "--family", "dual"]);
+    wait_until("n2 knows both blocks of n1", PATIENCE, || lab.blocks("n2", "n1").len() == 2);
     let given = lab.blocks("n2", "n1");
     let marks: Vec<&str> =
         ["172.30.0.1 ", "172.30.0.1/"].into_iter().chain(given.iter().map(|block| first(block))).collect();
@@ -65,8 +66,10 @@ fn a_node_that_leaves_is_forgotten_at_once() {
     for node in ["n2", "n3"] {
         let gone = holds_at_once("a node that left is forgotten", || traces(&lab, node, &marks).is_empty());
         assert!(gone, "{node}: {:?}", traces(&lab, node, &marks));
-        assert_eq!(lab.ask(node, &["nodes"]).as_array().map(Vec::len), Some(2));
-        assert!(lab.blocks(node, "n1").is_empty());
+        let is_unlisted = holds_at_once("a node that left is not listed", || {
+            lab.ask(node, &["nodes"]).as_array().map(Vec::len) == Some(2) && lab.blocks(node, "n1").is_empty()
+        });
+        assert!(is_unlisted, "{node}: {}", lab.ask(node, &["nodes"]));
     }
     wait_until("the agent has ended", Duration::from_secs(5), || !is_running(pid));
     let links = lab.on_node("n1", &["ip", "-o", "link"]);
@@ -88,11 +91,11 @@ fn a_block_that_was_given_back_is_another_nodes() {
     // A pool of two blocks.
     let pools = "pools=[{cidr: 10.99.0.0/28, blockSize: 29}]";
     let lab = Lab::up("t-leave", &["--nodes", "2", "--pods", "0", "--set", pools]);
-    let given = lab.blocks("n2", "n1");
+    let given = lab.blocks("n1", "n1");
     lab.verb("n1", &["node", "leave"]).ok();
     lab.lab(&["node", "rm", "n1"]).ok();
     lab.lab(&["node", "add", "n3"]).ok();
-    assert_eq!(lab.blocks("n2", "n3"), given);
+    wait_until("n2 knows that n3 has the block", PATIENCE, || lab.blocks("n2", "n3") == given);
     for (pod, node) in [("p2", "n2"), ("p3", "n3")] {
         lab.lab(&["pod", "add", pod, "--node", node]).ok();
     }
@@ -102,7 +105,8 @@ fn a_block_that_was_given_back_is_another_nodes() {
 #[test]
 fn a_dead_node_is_taken_out_by_its_name_once_its_lease_is_over() {
     let lab = Lab::up("t-leave", &["--nodes", "3", "--pods", "0"]);
-    let given = lab.blocks("n2", "n3");
+    let given = lab.blocks("n3", "n3");
+    wait_until("n2 knows the block of n3", PATIENCE, || lab.blocks("n2", "n3") == given);
     let mark = [first(&given[0])];
     let id = lab.ask("n3", &["status"])["id"].as_str().unwrap().to_string();
     let unknown = lab.verb("n1", &["node", "leave", "n9"]);
@@ -123,12 +127,14 @@ fn a_dead_node_is_taken_out_by_its_name_once_its_lease_is_over() {
         let gone = holds_at_once("a dead node is forgotten", || traces(&lab, node, &mark).is_empty());
         assert!(gone, "{node}: {:?}", traces(&lab, node, &mark));
     }
-    let rows = lab.ask("n1", &["nodes"]);
-    assert!(rows.as_array().unwrap().iter().all(|row| row["name"] != "n3"), "{rows}");
+    let is_unlisted = holds_at_once("a dead node is not listed", || {
+        lab.ask("n1", &["nodes"]).as_array().unwrap().iter().all(|row| row["name"] != "n3")
+    });
+    assert!(is_unlisted, "{}", lab.ask("n1", &["nodes"]));
     assert_eq!(lab.verb("n1", &["node", "leave", "n3"]).code, 1);
     // It may come back.
     lab.start_healthy("n3");
-    assert_eq!(lab.blocks("n1", "n3").len(), 1);
+    wait_until("n1 knows the new block of n3", PATIENCE, || lab.blocks("n1", "n3").len() == 1);
 }
 
 #[test]

@@ -1,12 +1,13 @@
 //! Nodes that do not reach each other, and others that pass packets on.
 //!
-//! These tests run beside no others, so they assert what is promised.
+//! These tests run beside no others, so they assert what is promised. A query changes an agent's probes, so they query no
+//! agent between a fault and the moment at which packets show the new path. Looking up an address is such a query, too.
 
 use std::env;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use tartan_scenarios::{Lab, Probe, Wire, figures, wait_until};
+use tartan_scenarios::{Capture, Lab, Place, Probe, Wire, figures, wait_until};
 
 use crate::mesh;
 
@@ -17,6 +18,13 @@ const RELAYED: Duration = Duration::from_secs(3);
 const STRAIGHT: Duration = Duration::from_secs(10);
 /// How often a probe sends.
 const BEAT: Duration = Duration::from_millis(10);
+/// The port for single datagrams.
+const PORT: u16 = 9000;
+/// The size of marker datagrams in bytes, and the most that tunnel headers add. No other traffic of the pods has this size.
+const MARKER: usize = 650;
+const MAX_OVERHEAD: usize = 250;
+/// Packets of the markers' size that prove a path. A search for the path's MTU may send a few, too.
+const MIN_MARKERS: usize = 20;
 /// The variable by which `cargo xtask soak` has all tests tried with each encryption. In CI every test has one.
 const EACH_ENCRYPTION: &str = "TARTAN_EACH_ENCRYPTION";
 
@@ -27,7 +35,6 @@ fn a_third_node_relays_within_three_seconds() {
         cut(lab, "add", ["n1", "n3"]);
         wait_for_relay(lab, ["n1", "n3"]);
         assert_eq!(peer(lab, "n1", "n3")["via"], "n2");
-        assert!(lab.full_within(PATIENCE).is_some());
         let gap = longest_gap(streams);
         figures::row("two nodes are cut off: relayed after", &format!("{:.1} s", gap.as_secs_f64()), "3 s");
         assert!(gap < RELAYED, "{gap:?}");
@@ -39,10 +46,11 @@ fn another_takes_over() {
     with_encryption("required", 4, |lab| {
         cut(lab, "add", ["n1", "n4"]);
         wait_for_relay(lab, ["n1", "n4"]);
-        assert!(lab.full_within(PATIENCE).is_some());
         let relay = peer(lab, "n1", "n4")["via"].as_str().unwrap().to_owned();
+        let [p1, p4] = ["p1", "p4"].map(|pod| Place::pod(lab, pod));
         let streams = probes(lab, ["p1", "p4"]);
         lab.lab(&["fault", "add", "kill", &relay]).ok();
+        wait_until("packets pass again", PATIENCE, || p1.reaches(&p4, PORT) && p4.reaches(&p1, PORT));
         let other = if relay == "n2" { "n3" } else { "n2" };
         wait_until("the other node relays", PATIENCE, || {
             [["n1", "n4"], ["n4", "n1"]].iter().all(|[node, of]| peer(lab, node, of)["via"] == other)
@@ -58,11 +66,17 @@ fn the_direct_way_returns_without_a_loss() {
     with_encryption("required", 3, |lab| {
         cut(lab, "add", ["n1", "n3"]);
         wait_for_relay(lab, ["n1", "n3"]);
-        assert!(lab.full_within(PATIENCE).is_some());
+        let [p1, p3] = ["p1", "p3"].map(|pod| Place::pod(lab, pod));
+        let captures = [["n1", "n3"], ["n3", "n1"]].map(|ends| capture_markers(lab, ends));
         let streams = probes(lab, ["p1", "p3"]);
         cut(lab, "rm", ["n1", "n3"]);
         let start = Instant::now();
         wait_until("packets go straight again", PATIENCE, || {
+            p1.send(&p3, PORT, 1, MARKER);
+            p3.send(&p1, PORT, 1, MARKER);
+            captures.iter().all(|capture| capture.text().lines().count() >= MIN_MARKERS)
+        });
+        wait_until("both agents report that", PATIENCE, || {
             [["n1", "n3"], ["n3", "n1"]].iter().all(|[node, of]| peer(lab, node, of)["path"] != "relay")
         });
         let took = start.elapsed();
@@ -100,8 +114,17 @@ fn peer(lab: &Lab, node: &str, of: &str) -> Value {
     peers.as_array().unwrap().iter().find(|row| row["node"] == of).expect("the peer").clone()
 }
 
+/// Captures the packets of the markers' size that arrive from a node without a relay. Port 8474 is the mesh's.
+fn capture_markers(lab: &Lab, [from, to]: [&str; 2]) -> Capture {
+    let (source, largest) = (Place::node(lab, from).address, MARKER + MAX_OVERHEAD);
+    let filter = format!("src host {source} and greater {MARKER} and less {largest} and not port 8474");
+    Capture::start(&lab.netns_name(to), &["-p", "-q", &filter])
+}
+
+/// Waits until all pods reach each other again, and then until both agents report a relay.
 #[track_caller]
 fn wait_for_relay(lab: &Lab, [one, other]: [&str; 2]) {
+    assert!(lab.full_within(PATIENCE).is_some(), "no relay carries packets between {one} and {other}");
     wait_until(&format!("others relay between {one} and {other}"), PATIENCE, || {
         [peer(lab, one, other), peer(lab, other, one)].iter().all(|peer| peer["path"] == "relay")
     });

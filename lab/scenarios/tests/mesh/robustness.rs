@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn a_clone_gets_a_new_id_and_the_original_keeps_its_blocks() {
     let lab = mesh(2, &["--pods", "1"]);
-    let (id, blocks) = (lab.status("n2")["id"].clone(), lab.blocks("n1", "n2"));
+    let (id, blocks) = (lab.status("n2")["id"].clone(), lab.blocks("n2", "n2"));
     lab.lab(&["node", "add", "n3"]).ok();
     make_clone(&lab);
     lab.start_healthy("n3");

@@ -78,6 +78,8 @@ fn a_broadcast_reaches_every_pod_once() {
         if encryption == "off" {
             // Some nodes get their copy by VXLAN then, and some by the sleeve.
             lab.lab(&["fault", "add", "block-udp", "8472", "n1", "n2"]).ok();
+            // A query changes an agent's probes, so packets must pass before the first one.
+            assert!(lab.full_within(PATIENCE).is_some(), "all pods reach each other again");
             wait_until("n1 and n2 use the sleeve", PATIENCE, || {
                 let is_in_use = |node: &str, peer: &str| {
                     let peers = lab.ask(node, &["peers"]);

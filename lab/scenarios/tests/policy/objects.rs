@@ -221,6 +221,9 @@ fn what_a_wiped_store_has_lost_stays_in_force_until_somebody_deletes_it() {
     let lab =
         Lab::up("t-policywipe", &["--nodes", "2", "--pods", "1", "--preset", "canal", "--store", "etcd"]);
     apply(&lab, ALL).ok();
+    for node in ["n1", "n2"] {
+        wait_until("the other node's pod is known", LATER, || count(&lab, node, "remote_endpoints") == 1);
+    }
     lab.lab(&["store", "wipe"]).ok();
     wait_until("the nodes have told anew of their pods", LATER, || lab.etcd_keys("endpoint/").len() == 2);
     let reasons = |node: &str| lab.verb(node, &["status"]).stdout;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde_json::Value;
 use tartan_objects::object::{Object, ObjectKind, parse};
 use tartan_oracle::cases::world::NODES;
-use tartan_scenarios::{Lab, run};
+use tartan_scenarios::{Lab, run, wait_until};
 
 /// The stores that a lab can have.
 const STORES: [&str; 3] = ["sqlite", "etcd", "gossip"];
@@ -50,11 +51,15 @@ fn said(store: &str, objects: &[Object]) -> String {
     let dual = ["--nodes", "2", "--pods", "0", "--family", "dual"];
     let lab = Lab::up("t-tiers", &[&dual[..], &["--preset", "canal", "--store", store]].concat());
     let pods = objects.iter().filter(|object| object.kind() == ObjectKind::Pod);
-    for (pod, node) in pods.zip(NODES.iter().cycle()) {
+    for (pod, node) in pods.clone().zip(NODES.iter().cycle()) {
         let name = pod.name();
         let (namespace, name) = name.split_once('/').unwrap();
         lab.lab(&["pod", "add", name, "-n", namespace, "--node", node]).ok();
     }
+    let count = pods.count();
+    wait_until("n1 knows all pods", Duration::from_secs(15), || {
+        lab.ask("n1", &["pods"]).as_array().map(Vec::len) == Some(count)
+    });
     lab.verb("n1", &["apply", "--wait", "-f", &file("")]).ok();
     let mut said = lab.verb("n1", &["policy", "lint"]).ok().stdout;
     said += &lab.verb("n1", &["policy", "test", &file("tests/verdicts.yaml")]).ok().stdout;

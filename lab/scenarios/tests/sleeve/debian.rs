@@ -9,7 +9,9 @@ use tartan_scenarios::{Probes, Wire, programs, wait_until};
 use tartan_vm::test_on_each_release;
 
 use crate::encryption::{change_password, encrypt, end_without_loss};
-use crate::{BEAT, PATIENCE, lab, peer, set_password_file, wait_for_encryption, wait_for_path};
+use crate::{
+    BEAT, PATIENCE, lab, peer, set_password_file, wait_for_encryption, wait_for_failover, wait_for_path,
+};
 
 /// What a virtual machine may take of the time that both have.
 const LIMIT: Duration = Duration::from_secs(1200);
@@ -61,7 +63,7 @@ fn inside_a_virtual_machine() {
     // In one direction, then in both.
     for node in NODES {
         lab.on_node(node, &["nft", NO_ESP]);
-        wait_for_path(&lab, NODES, "sleeve");
+        wait_for_failover(&lab, NODES, "sleeve");
         assert!(lab.full_within(PATIENCE).is_some());
     }
     let status = lab.status("n1");
@@ -70,11 +72,18 @@ fn inside_a_virtual_machine() {
     let heard = wire.end();
     assert!(heard.frames > 100 && heard.secrets == 0, "{heard:?}");
 
+    let remote_pods = ["default/p2", "default/p1"].map(|pod| lab.addresses(pod)[0].to_string());
     for node in NODES {
         lab.on_node(node, &["nft", "delete table inet other"]);
     }
+    // On the wire, encrypted probes look like the pods' packets, so the kernels' routes show the path.
+    wait_until("both kernels route by VXLAN again", RETURN, || {
+        let mut ends = NODES.into_iter().zip(&remote_pods);
+        ends.all(|(node, pod)| lab.on_node(node, &["ip", "route", "get", pod]).contains("dev tartan.1 "))
+    });
+    assert!(lab.full_within(PATIENCE).is_some());
     let peers = || [peer(&lab, "n1", "n2"), peer(&lab, "n2", "n1")];
-    wait_until("VXLAN is used again", RETURN, || peers().iter().all(|peer| peer["path"] == "vxlan"));
+    wait_until("both agents report VXLAN", PATIENCE, || peers().iter().all(|peer| peer["path"] == "vxlan"));
     step("IPsec carries packets again");
     let streams = Probes::between_all(&lab, &["p1", "p2"], BEAT);
     encrypt(&lab, "off");
@@ -133,6 +142,8 @@ fn passwords_change_while_no_agent_runs() {
     lab.on_node("n1", &policy.split(' ').collect::<Vec<_>>());
     std::fs::write(lab.file("n1", "password"), "first\n").unwrap();
     NODES.iter().for_each(|node| lab.start_agent(node));
+    // The agents first agree on keys, and then find that IPsec loses packets.
+    assert!(lab.full_within(PATIENCE * 2).is_some());
     wait_for_encryption(&lab, &NODES);
     wait_until("packets take the sleeve", PATIENCE, || peer(&lab, "n1", "n2")["path"] == "sleeve");
     assert!(lab.full_within(PATIENCE).is_some());

@@ -16,7 +16,10 @@ use tartan_scenarios::{Lab, Place, Probes, Wire, figures, inside, run, wait_unti
 
 use crate::flood::{STRANGERS, begin_handshakes};
 use crate::transfer::Transfer;
-use crate::{BEAT, GOES_ON, PATIENCE, fault, lab, peer, set, set_password_file, wait_for_encryption};
+use crate::{
+    BEAT, GOES_ON, PATIENCE, QUIET, fault, lab, peer, remove_fault, set, set_password_file,
+    wait_for_encryption,
+};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const PODS: [&str; 3] = ["p1", "p2", "p3"];
@@ -91,20 +94,29 @@ pub(crate) fn end_without_loss(streams: Probes) {
 
 /// Has a link lose plain VXLAN one way and both ways, then large packets amid a transfer, and then all of the sleeve's in one direction.
 fn lose_packets(lab: &Lab) {
-    for loss in ["one-way-udp 8472 n2 n1", "block-udp 8472 n1 n2"] {
+    let of_vxlan = ["one-way-udp 8472 n2 n1", "block-udp 8472 n1 n2"];
+    let (of_size, of_sleeve) = ("mtu n1 n2 1300", format!("one-way-udp {PORT} n2 n1"));
+    for loss in of_vxlan {
         fault(lab, loss);
         assert!(lab.full_within(PATIENCE).is_some());
     }
     let transfer = Transfer::start(&Place::pod(lab, "p1"), &Place::pod(lab, "p2"));
-    fault(lab, "mtu n1 n2 1300");
+    thread::sleep(QUIET);
+    fault(lab, of_size);
+    transfer.wait_until_flowing();
     wait_until("the sleeve has found what passes", PATIENCE, || {
         peer(lab, "n1", "n2")["mtu"].as_u64().is_some_and(|mtu| mtu < 1300)
     });
     figures::promised("MTU shrinks without ICMP: an encrypted transfer stands", transfer.finish(), GOES_ON);
     assert!(lab.full_within(PATIENCE).is_some());
-    fault(lab, &format!("one-way-udp {PORT} n2 n1"));
+    fault(lab, &of_sleeve);
     // Where kernels have no IPsec no path is left then, and packets must not leave in clear.
     lab.full_within(SHUT);
+    for loss in of_vxlan.into_iter().chain([of_size, of_sleeve.as_str()]) {
+        remove_fault(lab, loss);
+    }
+    assert!(lab.full_within(PATIENCE).is_some());
+    // No fault is left, so this only waits until every agent is healthy and has all peers up.
     lab.lab(&["fault", "clear"]).ok();
     assert!(lab.full_within(PATIENCE).is_some());
 }

@@ -1,4 +1,7 @@
 //! Paths that heal, the sleeve and encryption, on real kernels and agents.
+//!
+//! A query makes an agent's next probes full-sized, which can hide a slow failover. So tests query no agent between a fault and the
+//! moment at which packets show the new path. `lab status`, `lab fault clear` and looking up an address query all agents.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -22,6 +25,8 @@ use tartan_scenarios::{Lab, Probe, wait_until};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a transfer may stand when the MTU shrinks.
 const GOES_ON: Duration = Duration::from_secs(4);
+/// The time without queries before a fault of large packets, so that the probes of earlier queries cannot find the fault.
+const QUIET: Duration = Duration::from_secs(3);
 /// How often a probe sends.
 const BEAT: Duration = Duration::from_millis(10);
 
@@ -31,6 +36,11 @@ fn lab(args: &[&str]) -> Lab {
 
 fn fault(lab: &Lab, fault: &str) {
     lab.lab(&[&["fault", "add"], fault.split(' ').collect::<Vec<_>>().as_slice()].concat()).ok();
+}
+
+/// Removes a fault without querying an agent.
+fn remove_fault(lab: &Lab, fault: &str) {
+    lab.lab(&[&["fault", "rm"], fault.split(' ').collect::<Vec<_>>().as_slice()].concat()).ok();
 }
 
 /// What an agent shows of a peer.
@@ -46,12 +56,19 @@ fn set(lab: &Lab, key: &str, value: Value) {
     lab.apply("default", &network["spec"].to_string()).ok();
 }
 
-/// Waits until packets between two nodes take this path, both ways.
+/// Waits until two nodes both report this path to each other.
 #[track_caller]
 fn wait_for_path(lab: &Lab, [one, other]: [&str; 2], path: &str) {
     wait_until(&format!("{one} and {other} use the path {path}"), PATIENCE, || {
         [peer(lab, one, other), peer(lab, other, one)].iter().all(|peer| peer["path"] == path)
     });
+}
+
+/// Waits until all pods reach each other again, and then until two nodes report this path.
+#[track_caller]
+fn wait_for_failover(lab: &Lab, nodes: [&str; 2], path: &str) {
+    assert!(lab.full_within(PATIENCE).is_some(), "{nodes:?} do not fail over to the path {path}");
+    wait_for_path(lab, nodes, path);
 }
 
 /// Waits until all of these nodes encrypt what they send to each other.

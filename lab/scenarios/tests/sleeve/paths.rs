@@ -1,13 +1,17 @@
 //! Each peer by the best path that carries packets.
 
+use std::thread;
 use std::time::Duration;
 
 use serde_json::json;
-use tartan_scenarios::{Lab, Place, figures, wait_until};
+use tartan_scenarios::{Capture, Lab, Place, figures, lock, wait_until};
 
 use crate::encryption::listen_to_encrypted;
 use crate::transfer::Transfer;
-use crate::{BEAT, GOES_ON, PATIENCE, fault, lab, peer, probe, set, wait_for_path};
+use crate::{
+    BEAT, GOES_ON, PATIENCE, QUIET, fault, lab, peer, probe, remove_fault, set, wait_for_failover,
+    wait_for_path,
+};
 
 /// How long packets may be lost when VXLAN is blocked, and when an agent is killed. These tests have the machine alone (`alone`
 /// in Cargo.toml), so this is time that agents take.
@@ -16,6 +20,11 @@ const RESTARTED: Duration = Duration::from_millis(500);
 /// While packets are encrypted the next agent first derives a key from the password, and agrees on new ones with each peer. CI leaves
 /// room for slow processors; `cargo xtask soak` asserts [`RESTARTED`] there, too.
 const RESTARTED_WITH_KEYS: Duration = Duration::from_secs(2);
+/// How long a connection may be silent that opens after the MTU has shrunk.
+const NEW_CONNECTION_LIMIT: Duration = Duration::from_secs(6);
+/// A capture filter for a [`probe`]'s datagrams in VXLAN: the inner frame has IPv4, UDP and the destination port 80. That frame
+/// starts 16 bytes after the start of the outer UDP header (RFC 7348, section 5).
+const STREAM_IN_VXLAN: &str = "udp dst port 8472 and udp[28:2] = 0x0800 and udp[39] = 17 and udp[52:2] = 80";
 /// How pods are attached, the families of their addresses, and that of the nodes'.
 const NETWORKS: [[&str; 3]; 6] = [
     ["bridge", "dual", "ipv4"],
@@ -37,7 +46,7 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     }
     let stream = probe(&lab, "p1", "p2");
     fault(&lab, "block-udp 8472 n1 n2");
-    wait_for_path(&lab, ["n1", "n2"], "sleeve");
+    wait_for_failover(&lab, ["n1", "n2"], "sleeve");
     lab.assert_full(3, &["--family", "ipv4"]);
     lab.assert_full(3, &["--family", "ipv6"]);
     let gap = stream.finish().longest_gap(BEAT);
@@ -45,17 +54,19 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     assert!(gap < LEFT, "{gap:?}");
     assert_eq!(peer(&lab, "n1", "n2")["blocked"][0]["code"], "PathNotAnswering");
     assert_eq!(peer(&lab, "n1", "n3")["path"], "vxlan", "the others stay");
-    heals_without_a_loss(&lab);
+    heals_without_a_loss(&lab, "block-udp 8472 n1 n2");
 
     // Packets are lost one way only: both directions have to move, as answers take the other one.
     fault(&lab, "one-way-udp 8472 n2 n1");
-    wait_for_path(&lab, ["n1", "n2"], "sleeve");
+    wait_for_failover(&lab, ["n1", "n2"], "sleeve");
     lab.assert_full(3, &[]);
-    heals_without_a_loss(&lab);
+    heals_without_a_loss(&lab, "one-way-udp 8472 n2 n1");
 
     let [p1, p2] = ["p1", "p2"].map(|pod| Place::pod(&lab, pod));
     let transfer = Transfer::start(&p1, &p2);
+    thread::sleep(QUIET);
     fault(&lab, "mtu n1 n2 1300");
+    transfer.wait_until_flowing();
     wait_for_path(&lab, ["n1", "n2"], "sleeve");
     wait_until("the sleeve has found what passes", PATIENCE, || {
         peer(&lab, "n1", "n2")["mtu"].as_u64().is_some_and(|mtu| mtu < 1300)
@@ -66,16 +77,87 @@ fn a_peer_is_reached_by_the_sleeve_while_vxlan_loses_packets() {
     assert!(gap < GOES_ON, "{gap:?}");
 }
 
-/// Heals everything, and packets go back to VXLAN.
+/// Removes a fault, and checks that packets return to VXLAN in both directions.
 #[track_caller]
-fn heals_without_a_loss(lab: &Lab) {
+fn heals_without_a_loss(lab: &Lab, fault: &str) {
+    let captures = ["n1", "n2"].map(|node| {
+        let filter = format!("dst host {} and {STREAM_IN_VXLAN}", Place::node(lab, node).address);
+        Capture::start(&lab.netns_name(node), &["-p", &filter])
+    });
     let streams = [probe(lab, "p1", "p2"), probe(lab, "p2", "p1")];
-    lab.lab(&["fault", "clear"]).ok();
+    remove_fault(lab, fault);
+    wait_until("both streams arrive by VXLAN", PATIENCE, || {
+        captures.iter().all(|capture| !capture.text().is_empty())
+    });
     wait_for_path(lab, ["n1", "n2"], "vxlan");
+    lab.wait_until_healthy(&["n1", "n2", "n3"]);
     for stream in streams {
         let outcome = stream.finish();
         assert!(outcome.lost.is_empty(), "{outcome:?}");
     }
+}
+
+/// When a transfer's connection opens, relative to the fault.
+#[derive(Debug, Clone, Copy)]
+enum Opens {
+    Before,
+    After,
+}
+
+#[test]
+fn tcp_fails_over_without_a_query_when_large_packets_are_lost() {
+    let _lock = lock();
+    let cases = [
+        ("auto", Opens::Before, GOES_ON),
+        ("off", Opens::Before, GOES_ON),
+        ("auto", Opens::After, NEW_CONNECTION_LIMIT),
+        ("off", Opens::After, NEW_CONNECTION_LIMIT),
+    ];
+    // All labs are up before the first measurement starts, and stay until the last one has ended.
+    let labs = thread::scope(|scope| {
+        let threads = cases.map(|(fast_path, opens, _)| scope.spawn(move || canal(fast_path, opens)));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let silences: Vec<Duration> = thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (lab, (_, opens, _)) in labs.iter().zip(cases) {
+            // A panic names its thread.
+            let builder = thread::Builder::new().name(lab.name().into());
+            threads.push(builder.spawn_scoped(scope, move || silence_after_mtu_fault(lab, opens)).unwrap());
+        }
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    let mut missed = Vec::new();
+    for ((fast_path, opens, limit), silence) in cases.into_iter().zip(silences) {
+        let what = format!("MTU shrinks, no query, fastPath {fast_path}, opens {opens:?}: longest silence");
+        figures::row(&what, &format!("{:.1} s", silence.as_secs_f64()), &format!("{} s", limit.as_secs()));
+        if silence >= limit {
+            missed.push(format!("{what} {silence:?}"));
+        }
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+/// Brings up two nodes that use VXLAN and can fall back to the sleeve. The caller holds the lock.
+fn canal(fast_path: &str, opens: Opens) -> Lab {
+    let name = format!("t-mtu-{fast_path}-{opens:?}").to_lowercase();
+    let fast_path = format!("fastPath={fast_path}");
+    let network = ["--preset", "canal", "--set", "paths=[vxlan, sleeve]", "--set", &fast_path];
+    let lab = Lab::beside(&name, &[&["--nodes", "2", "--pods", "1"][..], &network].concat());
+    wait_for_path(&lab, ["n1", "n2"], "vxlan");
+    lab
+}
+
+/// Drops large packets between the nodes, and returns the longest silence of a transfer. The pods send nothing else, because
+/// other traffic would make the probes full-sized.
+fn silence_after_mtu_fault(lab: &Lab, opens: Opens) -> Duration {
+    let [p1, p2] = ["p1", "p2"].map(|pod| Place::pod(lab, pod));
+    let running = matches!(opens, Opens::Before).then(|| Transfer::start(&p1, &p2));
+    thread::sleep(QUIET);
+    fault(lab, "mtu n1 n2 1300");
+    let silence = running.unwrap_or_else(|| Transfer::start(&p1, &p2)).finish();
+    wait_for_path(lab, ["n1", "n2"], "sleeve");
+    silence
 }
 
 #[test]

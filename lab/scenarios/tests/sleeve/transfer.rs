@@ -17,10 +17,14 @@ const TURN: Duration = Duration::from_millis(50);
 /// What is written at once. The sender pauses then, so that other tests have a processor.
 const PART: usize = 64 << 10;
 const PAUSE: Duration = Duration::from_millis(5);
+/// Bytes of new data that must arrive until a transfer counts as flowing.
+const MIN_PROGRESS: usize = 16 * PART;
 
-/// A running transfer.
+/// A running transfer of about 10 MB/s.
 pub(crate) struct Transfer {
     stop: Arc<AtomicBool>,
+    /// Bytes that the sender's kernel has accepted.
+    sent: Arc<AtomicUsize>,
     /// Bytes that came through.
     received: Arc<AtomicUsize>,
     sender: JoinHandle<()>,
@@ -35,12 +39,12 @@ impl Transfer {
         client.set_write_timeout(Some(TURN)).unwrap();
         server.set_read_timeout(Some(TURN)).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let received = Arc::new(AtomicUsize::new(0));
-        let (sends, receives, count) = (stop.clone(), stop.clone(), received.clone());
+        let (sent, received) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let (sends, receives, written, count) = (stop.clone(), stop.clone(), sent.clone(), received.clone());
         let sender = thread::spawn(move || {
             while !sends.load(Ordering::Relaxed) {
                 // Without room it is tried again.
-                let _ = client.write(&[0; PART]);
+                written.fetch_add(client.write(&[0; PART]).unwrap_or(0), Ordering::Relaxed);
                 thread::sleep(PAUSE);
             }
         });
@@ -56,14 +60,20 @@ impl Transfer {
             }
             longest.max(last.elapsed())
         });
-        Transfer { stop, received, sender, receiver }
+        Transfer { stop, sent, received, sender, receiver }
+    }
+
+    /// Waits until data arrives that is written from now on. Earlier data may have passed the link before a fault.
+    #[track_caller]
+    pub(crate) fn wait_until_flowing(&self) {
+        let target = self.sent.load(Ordering::Relaxed) + MIN_PROGRESS;
+        wait_until("the transfer goes on", PATIENCE, || self.received.load(Ordering::Relaxed) >= target);
     }
 
     /// Ends it once it goes on, and returns the longest time for which nothing came through.
     #[track_caller]
     pub(crate) fn finish(self) -> Duration {
-        let before = self.received.load(Ordering::Relaxed);
-        wait_until("the transfer goes on", PATIENCE, || self.received.load(Ordering::Relaxed) > before);
+        self.wait_until_flowing();
         self.stop.store(true, Ordering::Relaxed);
         self.sender.join().unwrap();
         self.receiver.join().unwrap()

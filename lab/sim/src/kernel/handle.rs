@@ -327,8 +327,8 @@ impl NodeKernel for FakeKernel {
         Ok(&[])
     }
 
-    fn sent_packets(&mut self, _: &[IfName]) -> u64 {
-        0
+    fn sent(&mut self, _: &[IfName]) -> tartan_probe::Sent {
+        tartan_probe::Sent::default()
     }
 
     fn last_used(&mut self, _: &IfName) -> Result<Vec<FdbUsage>, KernelError> {

@@ -67,6 +67,7 @@ impl TestNode {
             public_addresses: Vec::new(),
         };
         let parts = Parts {
+            swept_file: None,
             identity: identity.clone(),
             uplink,
             labels: BTreeMap::new(),

@@ -1,0 +1,232 @@
+//! Deletes the conntrack entries that are older than the owner of one of their addresses, so that no pod inherits a flow.
+//!
+//! A sweep reads the whole table, so a new pod waits for one only if its address may still have entries.
+//! docs/decisions/0038-flows-belong-to-pods.md explains the design.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::task::Poll;
+use std::time::Instant;
+
+use tartan_decide::World;
+use tartan_kernel::Cutoff;
+use tartan_model::{Cidr, Endpoint};
+
+use super::queue::{Job, Outcome, SweepQueue};
+use super::watermarks::Watermarks;
+use crate::kernel::NodeKernel;
+use crate::poll::PollSet;
+use crate::state::{Arrival, NodeState, unix_micros};
+
+pub(crate) struct Sweeper {
+    queue: SweepQueue,
+    /// True if a pod waits for the next sweep, or may soon.
+    is_urgent: bool,
+    /// The reason why the last sweep failed.
+    failure: Option<String>,
+    /// This node's blocks in which only `suspects` and the addresses of local pods can have entries.
+    surveyed: BTreeSet<Cidr>,
+    suspects: BTreeSet<IpAddr>,
+    /// The addresses that the last sweep has emptied, also outside these blocks.
+    emptied: BTreeSet<IpAddr>,
+    /// New pods whose node is not known to own their addresses yet.
+    unverified: Vec<Arrival>,
+    watermarks: Watermarks,
+    has_caught_up: bool,
+}
+
+impl Sweeper {
+    pub(super) fn new(watermarks: Option<PathBuf>, now: Instant) -> anyhow::Result<Sweeper> {
+        Ok(Sweeper {
+            queue: SweepQueue::new(now)?,
+            is_urgent: false,
+            failure: None,
+            surveyed: BTreeSet::new(),
+            suspects: BTreeSet::new(),
+            emptied: BTreeSet::new(),
+            unverified: Vec::new(),
+            watermarks: Watermarks::new(watermarks, now),
+            has_caught_up: false,
+        })
+    }
+
+    pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
+        self.queue.register(polls);
+    }
+
+    /// Returns `Ready` once the addresses of a new interface have no entries of a previous owner.
+    ///
+    /// # Errors
+    /// Fails if the entries cannot be deleted, and the pod could use them to bypass network policy.
+    pub(crate) fn admit(
+        &mut self,
+        endpoint: &Endpoint,
+        state: &mut NodeState,
+        kernel: &impl NodeKernel,
+        now: Instant,
+    ) -> Poll<Result<(), String>> {
+        let is_clean =
+            |sweeper: &Sweeper| endpoint.addresses.iter().all(|address| sweeper.is_clean(*address));
+        if !is_clean(self) && self.failure.is_none() {
+            for address in &endpoint.addresses {
+                if !self.is_clean(*address) && !self.is_covered(*address) {
+                    self.empty(*address);
+                }
+            }
+            self.is_urgent = true;
+            self.advance(state, kernel, now);
+        }
+        match &self.failure {
+            _ if is_clean(self) => {}
+            None => return Poll::Pending,
+            Some(reason) if state.world().networks.iter().any(|network| network.policy) => {
+                return Poll::Ready(Err(reason.clone()));
+            }
+            // A kernel can have conntrack without its netlink interface, which policy needs anyway.
+            Some(_) => {}
+        }
+        // Packets to an unused address on a bridge have created entries, too.
+        let cutoff = Cutoff { before_us: unix_micros(), includes_untimed: false };
+        endpoint.addresses.iter().for_each(|address| self.hand_over(*address, Some(cutoff)));
+        Poll::Ready(Ok(()))
+    }
+
+    fn is_clean(&self, address: IpAddr) -> bool {
+        let is_surveyed = || self.surveyed.iter().any(|block| block.contains(address));
+        let is_empty = self.emptied.contains(&address) || is_surveyed() && !self.suspects.contains(&address);
+        is_empty && !self.is_covered(address)
+    }
+
+    /// Returns true if the running or the next sweep empties or surveys an address.
+    fn is_covered(&self, address: IpAddr) -> bool {
+        self.queue.jobs().any(|job| {
+            job.emptied.contains(&address) || job.sweep.surveyed.iter().any(|block| block.contains(address))
+        })
+    }
+
+    /// Has the next sweep delete all present entries of an address.
+    fn empty(&mut self, address: IpAddr) {
+        let next = &mut self.queue.next;
+        next.sweep.stale.insert(address, Cutoff { before_us: unix_micros(), includes_untimed: true });
+        next.emptied.insert(address);
+    }
+
+    /// Records that an address has a new owner, and has the next sweep delete the entries before `cutoff`.
+    fn hand_over(&mut self, address: IpAddr, cutoff: Option<Cutoff>) {
+        self.emptied.remove(&address);
+        self.queue.note_in_use(address);
+        self.queue.next.sweep.stale.extend(cutoff.map(|cutoff| (address, cutoff)));
+    }
+
+    /// `timed_since_us` is the time from which all new entries have timestamps.
+    pub(super) fn settle(
+        &mut self,
+        state: &mut NodeState,
+        kernel: &impl NodeKernel,
+        timed_since_us: Option<u64>,
+        now: Instant,
+    ) {
+        let handovers = state.take_handovers();
+        handovers.released.into_iter().for_each(|address| self.empty(address));
+        self.unverified.extend(handovers.arrivals);
+        let world = state.world();
+        let blocks: BTreeSet<Cidr> = world.ipam.own_blocks().map(|(_, block)| *block).collect();
+        self.follow_blocks(&blocks);
+        if world.local.in_sync() && !self.has_caught_up {
+            self.catch_up(world, &blocks);
+        }
+        for arrival in std::mem::take(&mut self.unverified) {
+            self.note_arrival(arrival, world, &blocks, timed_since_us);
+        }
+        self.advance(state, kernel, now);
+        if self.has_caught_up {
+            self.watermarks.save(|node| state.world().peers.get(node).is_some(), now);
+        }
+    }
+
+    /// Surveys the blocks that this node has gained. Their addresses may have belonged to another node's pods.
+    fn follow_blocks(&mut self, own: &BTreeSet<Cidr>) {
+        if !self.surveyed.is_subset(own) {
+            self.surveyed.retain(|block| own.contains(block));
+            self.suspects.retain(|address| contains(own, *address));
+        }
+        let is_new = |block: &&Cidr| self.queue.jobs().all(|job| !job.sweep.surveyed.contains(block));
+        let new: Vec<Cidr> = own.difference(&self.surveyed).filter(is_new).copied().collect();
+        self.is_urgent |= !new.is_empty();
+        self.queue.next.sweep.surveyed.extend(new);
+    }
+
+    /// Finds the pods that other nodes have added while no agent ran here.
+    fn catch_up(&mut self, world: &World, own: &BTreeSet<Cidr>) {
+        self.has_caught_up = true;
+        let previous = self.watermarks.previous();
+        for pod in world.workloads.remote_endpoints(&world.networks, &world.ipam) {
+            self.suspects.extend(pod.addresses.iter().filter(|address| contains(own, **address)));
+            let since_ms = world.workloads.published_at(&pod.node, pod.key).map_or(0, |it| it.since_ms);
+            if previous.as_ref().is_some_and(|known| since_ms > known.get(&pod.node).copied().unwrap_or(0)) {
+                self.unverified.push(Arrival::now(pod.node, pod.key.clone(), since_ms));
+            } else {
+                self.watermarks.advance(pod.node, since_ms);
+            }
+        }
+    }
+
+    fn note_arrival(
+        &mut self,
+        arrival: Arrival,
+        world: &World,
+        own: &BTreeSet<Cidr>,
+        timed_since_us: Option<u64>,
+    ) {
+        let Arrival { node, ref key, since_ms, learned_us } = arrival;
+        let Some(pod) = world.workloads.remote_endpoint(node, key, &world.networks, &world.ipam) else {
+            self.unverified.extend(world.workloads.published_at(&node, key).map(|_| arrival.clone()));
+            return;
+        };
+        // The other node's clock may be ahead.
+        let before_us = since_ms.saturating_mul(1000).min(learned_us);
+        let cutoff = Cutoff { before_us, includes_untimed: timed_since_us.is_some_and(|it| it < before_us) };
+        // Earlier releases do not publish when a pod got its address.
+        let cutoff = (since_ms > 0).then_some(cutoff);
+        for address in pod.addresses {
+            self.hand_over(address, cutoff);
+            self.suspects.extend(contains(own, address).then_some(address));
+        }
+        let latest = self.queue.next.arrivals.entry(node).or_default();
+        *latest = since_ms.max(*latest);
+    }
+
+    fn advance(&mut self, state: &mut NodeState, kernel: &impl NodeKernel, now: Instant) {
+        while let Some((job, outcome)) =
+            self.queue.poll(kernel, self.is_urgent && self.failure.is_none(), now)
+        {
+            // A pod that still waits asks again.
+            self.is_urgent = !self.queue.next.sweep.surveyed.is_empty();
+            self.finish(job, outcome, state);
+        }
+    }
+
+    fn finish(&mut self, job: Job, outcome: Outcome, state: &mut NodeState) {
+        let in_use = match outcome {
+            Ok(in_use) => in_use,
+            Err(reason) => {
+                let reason = format!("cannot delete the conntrack entries of previous pods: {reason}");
+                if self.failure.replace(reason.clone()).is_none() {
+                    state.record_error(reason);
+                }
+                return self.queue.next.repeat(job);
+            }
+        };
+        self.failure = None;
+        self.surveyed.extend(job.sweep.surveyed);
+        self.suspects.extend(in_use);
+        self.suspects.retain(|address| !job.emptied.contains(address));
+        self.emptied = job.emptied;
+        job.arrivals.into_iter().for_each(|(node, since_ms)| self.watermarks.advance(node, since_ms));
+    }
+}
+
+fn contains(blocks: &BTreeSet<Cidr>, address: IpAddr) -> bool {
+    blocks.iter().any(|block| block.contains(address))
+}

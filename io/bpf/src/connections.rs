@@ -1,0 +1,93 @@
+//! The TCP connections whose sequence numbers the flow cache follows, and its requests to relax their conntrack entries (tcp.h).
+
+use std::cell::RefCell;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use libbpf_rs::{MapCore, MapHandle, Program, RingBuffer, RingBufferBuilder};
+
+use crate::{BpfError, sys, to};
+
+/// The name of the map of sequence numbers. It changes with the map's layout.
+pub(crate) const SEQUENCES: &str = "sequences_v1";
+/// The size of `struct tuple` in packet.h.
+const TUPLE_SIZE: usize = 40;
+
+/// A TCP connection's client and server, before NAT.
+pub type Ends = [SocketAddr; 2];
+
+/// The connections that the flow cache follows. Clones refer to the same map, which outlives the cache.
+#[derive(Debug, Clone)]
+pub struct FollowedConnections(pub(crate) Arc<MapHandle>);
+
+impl FollowedConnections {
+    /// Returns the map of a loaded program, such as a previous agent's. Returns `None` if the program has no such map.
+    pub fn of_program(id: u32) -> Option<FollowedConnections> {
+        let program = Program::fd_from_id(id).ok()?;
+        let mut maps =
+            sys::maps_of(program.as_fd()).into_iter().filter_map(|id| MapHandle::from_map_id(id).ok());
+        maps.find(|map| map.name() == SEQUENCES).map(|map| FollowedConnections(Arc::new(map)))
+    }
+
+    /// Stops following the connections for which `is_tracked` returns false.
+    pub fn retain(&self, mut is_tracked: impl FnMut(Ends) -> bool) {
+        // The iteration starts over if its current key is deleted.
+        let keys: Vec<Vec<u8>> = self.0.keys().take(self.0.max_entries() as usize).collect();
+        for key in keys.iter().filter(|key| !parse_ends(key).is_some_and(&mut is_tracked)) {
+            // The programs may have deleted it meanwhile.
+            self.0.delete(key).ok();
+        }
+    }
+}
+
+/// The queue in which the flow cache asks for conntrack entries to be relaxed.
+#[derive(Debug)]
+pub struct RelaxRequests(pub(crate) MapHandle);
+
+/// Reads [`RelaxRequests`].
+pub struct RequestReader {
+    ring: RingBuffer<'static>,
+    received: Rc<RefCell<Vec<Ends>>>,
+}
+
+impl RelaxRequests {
+    /// # Errors
+    /// Fails if the queue cannot be mapped into memory.
+    pub fn open(&self) -> Result<RequestReader, BpfError> {
+        let received = Rc::new(RefCell::new(Vec::new()));
+        let (mut builder, queue) = (RingBufferBuilder::new(), received.clone());
+        let receive = move |tuple: &[u8]| {
+            queue.borrow_mut().extend(parse_ends(tuple));
+            0
+        };
+        let action = "read the flow cache's requests";
+        to(action, builder.add(&self.0, receive).map(drop))?;
+        Ok(RequestReader { ring: to(action, builder.build())?, received })
+    }
+}
+
+impl RequestReader {
+    /// Waits for requests. Returns none after the timeout, or if a signal interrupts the wait.
+    pub fn wait(&self, timeout: Duration) -> Vec<Ends> {
+        self.ring.poll_raw(timeout);
+        self.received.take()
+    }
+}
+
+fn parse_ends(tuple: &[u8]) -> Option<Ends> {
+    let tuple: &[u8; TUPLE_SIZE] = tuple.try_into().ok()?;
+    let ([source, destination], [a, b, c, d, _protocol, is_ipv6, ..]) = tuple.as_chunks::<16>() else {
+        return None;
+    };
+    let address = |bytes @ [a, b, c, d, ..]: [u8; 16]| match is_ipv6 {
+        0 => IpAddr::from([a, b, c, d]),
+        _ => IpAddr::from(bytes),
+    };
+    Some([
+        SocketAddr::new(address(*source), u16::from_be_bytes([*a, *b])),
+        SocketAddr::new(address(*destination), u16::from_be_bytes([*c, *d])),
+    ])
+}

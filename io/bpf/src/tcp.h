@@ -1,0 +1,227 @@
+// SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
+//
+// Checks the sequence numbers of cached TCP connections on behalf of conntrack.
+//
+// Conntrack sees few packets of such a connection, so its own sequence numbers are outdated. The agent therefore turns off its
+// window check for that one entry, which is then called relaxed. Conntrack would now accept a stray FIN, doubt a real reset,
+// and wait for acknowledgements that it has missed. The functions here correct all three
+// (net/netfilter/nf_conntrack_proto_tcp.c, `nf_conntrack_tcp_packet`).
+
+#pragma once
+
+#include "conntrack.h"
+#include "flows.h"
+
+// linux/netfilter/nf_conntrack_tcp.h, and `enum tcp_bit_set`
+enum { TCP_CONNTRACK_ESTABLISHED = 3, TCP_CONNTRACK_CLOSE_WAIT = 5, TCP_CONNTRACK_TIME_WAIT = 7, TCP_SYN_SET = 0 };
+enum { IP_CT_TCP_FLAG_WINDOW_SCALE = 1, IP_CT_TCP_FLAG_BE_LIBERAL = 8, IP_CT_TCP_FLAG_MAXACK_SET = 32 };
+
+// Sequence numbers may be this far outside the window, as in conntrack (MAXACKWINCONST).
+enum { WINDOW_SLACK = 66000 };
+// Offsets in the TCP header.
+enum { SEQUENCE_AT = 4, FLAGS_AT = 12, CHECKSUM_AT = 16 };
+
+// What one end of a connection has sent.
+struct side {
+	__u32 end; // the sequence number after its newest byte
+	__u32 ack; // its latest acknowledgement, even if that segment was outside the window
+	__u32 window; // its largest window
+	__u32 scale;
+};
+
+struct sequences {
+	struct side sides[2]; // the client and the server
+	__u32 reset; // the real sequence number of a reset that is passing conntrack
+	__u32 requested; // the time of the last request to relax the entry, in ticks
+	__u32 has_windows; // 0 if conntrack missed the handshake, and so the window scales
+};
+
+// The key is the connection's original tuple. The agent deletes the elements of connections that conntrack has forgotten,
+// and the next agent takes the map over. Change the name with the layout (`SEQUENCES` in connections.rs).
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, 131072);
+	__type(key, struct tuple);
+	__type(value, struct sequences);
+} sequences_v1 SEC(".maps");
+
+// The original tuples of the entries that the agent should relax.
+struct {
+	__uint(type, BPF_MAP_TYPE_RINGBUF);
+	__uint(max_entries, 1 << 16);
+} requests SEC(".maps");
+
+always_inline int is_relaxed(const struct nf_conn *connection)
+{
+	return connection->proto.tcp.seen[0].flags & connection->proto.tcp.seen[1].flags & IP_CT_TCP_FLAG_BE_LIBERAL;
+}
+
+always_inline int is_established(const struct nf_conn *connection)
+{
+	return connection->proto.tcp.state == TCP_CONNTRACK_ESTABLISHED && connection->status & IPS_ASSURED;
+}
+
+always_inline int is_near(__u32 one, __u32 other, __u32 distance)
+{
+	return one - other + distance <= 2 * distance;
+}
+
+// Records a segment. Returns false if it is outside the receiver's window.
+//
+// The receiver's acknowledgement can vouch for a segment, too. This repairs a record after packets have bypassed the programs,
+// and a sender cannot abuse it on its own.
+noinline int follow(struct sequences *known, __u32 is_reply, const struct packet *packet)
+{
+	struct side *sender = &known->sides[is_reply & 1], *receiver = &known->sides[~is_reply & 1];
+	const struct segment *segment = &packet->segment;
+	__u32 reach = receiver->window + WINDOW_SLACK;
+	int continues = is_near(segment->sequence, sender->end, reach);
+	int is_inside = continues || is_near(segment->sequence, receiver->ack, reach) || !known->has_windows;
+	if (packet->control & ~FIN)
+		return is_inside;
+	sender->ack = segment->ack;
+	if (!is_inside)
+		return 0;
+	if (!continues || (int)(segment->end - sender->end) > 0)
+		sender->end = segment->end;
+	__u32 window = (__u32)segment->window << sender->scale;
+	if (window > sender->window)
+		sender->window = window;
+	return 1;
+}
+
+// Replaces a word of the TCP header. Both values are in network byte order.
+always_inline void replace_word(struct __sk_buff *skb, const struct packet *packet, __u32 at, __u32 old, __u32 new)
+{
+	if (!bpf_skb_store_bytes(skb, packet->segment.offset + at, &new, sizeof(new), 0))
+		bpf_l4_csum_replace(skb, packet->segment.offset + CHECKSUM_AT, old, new, sizeof(new));
+}
+
+always_inline void set_sequence(struct __sk_buff *skb, const struct packet *packet, __u32 sequence)
+{
+	replace_word(skb, packet, SEQUENCE_AT, be32(packet->segment.sequence), be32(sequence));
+}
+
+// Turns a FIN outside the window into a segment that the receiver acknowledges, as it does with a keepalive probe. If the
+// record was wrong, that acknowledgement repairs it before the FIN is sent again.
+noinline void disarm_fin(struct __sk_buff *skb, const struct packet *packet)
+{
+	__u32 word;
+	if (bpf_skb_load_bytes(skb, packet->segment.offset + FLAGS_AT, &word, sizeof(word)))
+		return;
+	replace_word(skb, packet, FLAGS_AT, word, word & ~be32(FIN << 16));
+	if (packet->segment.end == packet->segment.sequence + 1)
+		set_sequence(skb, packet, packet->segment.sequence - 1);
+}
+
+// Conntrack believes a reset only if it has the last sequence number that conntrack has seen acknowledged. A real reset
+// therefore passes conntrack with that number, and `finish_segment` restores its own.
+noinline void prepare_reset(struct __sk_buff *skb, const struct nf_conn *connection, struct sequences *known, __u32 is_reply,
+			    const struct packet *packet)
+{
+	const struct ip_ct_tcp *tcp = &connection->proto.tcp;
+	__u32 sequence = packet->segment.sequence;
+	if (sequence != known->sides[is_reply & 1].end && sequence != known->sides[~is_reply & 1].ack)
+		return;
+	__u32 acks[2] = { tcp->seen[0].td_maxack, tcp->seen[1].td_maxack };
+	__u8 flags[2] = { tcp->seen[0].flags, tcp->seen[1].flags };
+	// Keeps clang from computing an offset into the entry.
+	asm volatile("" : "+r"(acks[0]), "+r"(acks[1]), "+r"(flags[0]), "+r"(flags[1]));
+	__u32 expected = is_reply ? acks[0] : acks[1];
+	if (!((is_reply ? flags[0] : flags[1]) & IP_CT_TCP_FLAG_MAXACK_SET) || sequence == expected)
+		return;
+	known->reset = sequence;
+	set_sequence(skb, packet, expected);
+	skb->tc_index = CHANGED_RESET;
+}
+
+// Returns true if a reset answers a SYN that conntrack has ignored. Such a reset has no sequence number of the connection.
+always_inline int refuses_syn(const struct nf_conn *connection, __u32 is_reply, const struct packet *packet)
+{
+	const struct ip_ct_tcp *tcp = &connection->proto.tcp;
+	return tcp->last_index == TCP_SYN_SET && tcp->last_dir != is_reply && tcp->last_end == packet->segment.ack;
+}
+
+always_inline struct sequences *sequences_of(const struct nf_conn *connection, const struct packet *packet, struct tuple *key)
+{
+	*key = packet->signature.tuple;
+	copy_tuple(key, connection, 0);
+	return bpf_map_lookup_elem(&sequences_v1, key);
+}
+
+// Handles a TCP segment before conntrack sees it. Returns false if it must be dropped.
+noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
+{
+	struct tuple key;
+	__u32 is_reply;
+	struct nf_conn *connection = find_connection(skb, &packet->signature.tuple, &is_reply);
+	if (!connection)
+		return 1;
+	struct sequences *known = sequences_of(connection, packet, &key);
+	__u8 state = connection->proto.tcp.state;
+	int passes = 1;
+	if (known && state < TCP_CONNTRACK_ESTABLISHED) {
+		// The record is of an earlier connection with the same ports.
+		bpf_map_delete_elem(&sequences_v1, &key);
+	} else if (known && state < TCP_CONNTRACK_TIME_WAIT) {
+		int is_inside = follow(known, is_reply, packet);
+		__u8 control = is_relaxed(connection) ? packet->control : 0;
+		if (control & RST && is_inside)
+			prepare_reset(skb, connection, known, is_reply, packet);
+		else if (control & RST)
+			passes = state != TCP_CONNTRACK_ESTABLISHED || refuses_syn(connection, is_reply, packet);
+		else if (control & FIN && !is_inside)
+			disarm_fin(skb, packet);
+	}
+	bpf_ct_release(connection);
+	return passes;
+}
+
+// Handles a TCP segment after conntrack has seen it. `mark` is its `tc_index`. Returns true if its entry is relaxed.
+noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, __u32 mark)
+{
+	struct tuple key;
+	__u32 is_reply;
+	if (packet->control && mark != CHANGED_RESET)
+		return 0;
+	reverse(&packet->signature.tuple, &key);
+	struct nf_conn *connection = find_connection(skb, &key, &is_reply);
+	if (!connection)
+		return 0;
+	const struct sequences *known = is_relaxed(connection) ? sequences_of(connection, packet, &key) : NULL;
+	if (known && mark == CHANGED_RESET)
+		set_sequence(skb, packet, known->reset);
+	else if (known && is_established(connection))
+		bpf_ct_change_timeout(connection, settings.established_ms);
+	else if (known && connection->proto.tcp.state == TCP_CONNTRACK_CLOSE_WAIT)
+		bpf_ct_change_timeout(connection, settings.close_wait_ms);
+	bpf_ct_release(connection);
+	return known != NULL;
+}
+
+// Starts to follow a connection from one of its segments, and asks the agent to relax the entry. Returns true once it has.
+noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struct packet *packet)
+{
+	const struct ip_ct_tcp *tcp = &connection->proto.tcp;
+	struct tuple key;
+	const struct sequences *known = sequences_of(connection, packet, &key);
+	__u32 now = bpf_ktime_get_coarse_ns() >> TICK_SHIFT;
+	int relaxed = is_relaxed(connection);
+	if (known && (relaxed || now - known->requested < LEASE_TICKS))
+		return relaxed;
+	const struct segment *segment = &packet->segment;
+	struct sequences first = {
+		.sides = { { is_reply ? segment->ack : segment->end, is_reply ? segment->sequence : segment->ack,
+			     tcp->seen[0].td_maxwin, tcp->seen[0].td_scale },
+			   { is_reply ? segment->end : segment->ack, is_reply ? segment->ack : segment->sequence,
+			     tcp->seen[1].td_maxwin, tcp->seen[1].td_scale } },
+		.requested = now,
+		.has_windows = !relaxed || tcp->seen[0].flags & IP_CT_TCP_FLAG_WINDOW_SCALE,
+	};
+	if (bpf_map_update_elem(&sequences_v1, &key, &first, BPF_ANY))
+		return 0;
+	if (!relaxed)
+		bpf_ringbuf_output(&requests, &key, sizeof(key), 0);
+	return relaxed;
+}

@@ -20,6 +20,7 @@ pub(crate) const TO_TEST: &[&str] = &[
     "iptables",
     "tcpdump",
     "ethtool",
+    "conntrack",
     "strace",
     "iputils-ping",
     "containernetworking-plugins",

@@ -48,9 +48,8 @@ const GOSSIP: &str = "gossip";
 const MACHINES: &str = "gossip://";
 /// The last of the next steps, also after a join.
 const JOIN: &str = "tartan join";
-const FAST_PATH: &str = "the fast path is enabled. It relaxes conntrack's TCP checks on this host until Tartan is uninstalled, and \
-                         cached packets bypass other programs' counters and rate limits. To stop caching, set `fastPath: off` \
-                         in the ClusterNetwork";
+const FAST_PATH: &str = "the fast path is enabled. Cached packets bypass other programs' counters and rate limits. To stop \
+                         caching, set `fastPath: off` in the ClusterNetwork";
 
 /// What a setup did, and what is left to do.
 #[derive(Debug, Default, Serialize)]

@@ -28,6 +28,7 @@ pub(crate) fn connection(client_port: u16, port: u16, start_us: u64) -> TrackedC
         start_us: Some(start_us),
         end_us: Some(start_us + SECOND),
         is_answered: true,
+        allowed_in: None,
         bytes: Some([100, 200]),
     }
 }

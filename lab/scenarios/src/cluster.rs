@@ -140,6 +140,11 @@ impl Lab {
         self.tartan(["--lab", &self.name, "--node", node].iter().chain(args))
     }
 
+    /// Runs a verb that asks the agents of all nodes, such as `flows`.
+    pub fn verb_for_all_nodes(&self, args: &[&str]) -> Run {
+        self.tartan(["--lab", &self.name].iter().chain(args))
+    }
+
     fn tartan<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Run {
         run_command(Command::new(self.programs.join("tartan")).args(args))
     }

@@ -1,6 +1,7 @@
 //! The plugin, called as a runtime calls it.
 
 use std::io::Write;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -113,6 +114,27 @@ impl Container {
     #[track_caller]
     pub fn add(&self) -> Value {
         self.call("ADD").0.ok().json()
+    }
+
+    /// Adds the container as a pod of the namespace `default`, whose label `app` is its name without final digits. It gets
+    /// these addresses, or any if there are none. Returns its addresses.
+    #[track_caller]
+    pub fn add_as(&self, name: &str, addresses: &[IpAddr]) -> Vec<IpAddr> {
+        let (mut conf, app) = (self.conf(), name.trim_end_matches(char::is_numeric));
+        conf["args"] = json!({"cni": {"labels": [{"key": "app", "value": app}]}});
+        if !addresses.is_empty() {
+            conf["args"]["cni"]["ips"] = json!(addresses);
+        }
+        let mut command = self.command("ADD");
+        command.env("CNI_ARGS", format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME={name}"));
+        let result = run_plugin(&mut command, &conf).0.ok().json();
+        let address = |ip: &Value| ip["address"].as_str()?.split('/').next()?.parse().ok();
+        result["ips"]
+            .as_array()
+            .expect("addresses")
+            .iter()
+            .map(|ip| address(ip).expect("an address"))
+            .collect()
     }
 
     /// DEL, which must succeed.

@@ -62,7 +62,12 @@ const ROWS: &[Row] = &[
     row("cached-kills", "100 agents killed under cached TCP and UDP flows: no packet is lost")
         .of("fast_path", "killed_agents")
         .with("TARTAN_FAST_PATH_KILLS", "100"),
-    row("cached-debian", "the fast path on Debian's kernels: forwarding, NAT, policy and IPsec")
+    row("crowded", "with 100,000 conntrack entries, deleting a pod delays no CNI ADD by more than 50 ms")
+        .of("verdicts", "crowded::"),
+    row("differential", "100 seeds of traffic and changes have the same outcome with and without the fast path")
+        .of("fast_path", "differential::generated")
+        .with("TARTAN_DIFFERENTIAL_SEEDS", "0..100"),
+    row("cached-debian", "the fast path on Debian's kernels: forwarding, NAT, resets, policy, IPsec, flowtables and a full conntrack table")
         .of("fast_path", "debian::a_short_lab")
         .needs(kernels::run),
     row("flows-debian", "the flow log on Debian's kernels: pods, verdicts and bytes, with and without the fast path")
@@ -159,6 +164,9 @@ const ROWS: &[Row] = &[
     )
     .of("installs", "presets::")
     .needs(image),
+    row("everyday", "ClusterIPs, NodePorts, host ports, DNS and a webhook: each preset, with and without a policy and encryption")
+        .of("installs", "everyday::")
+        .needs(image),
     row("load-balancers", "a client behind a router reaches LoadBalancer Services, also after the assigning agent dies")
         .of("installs", "load_balancers::")
         .needs(image),

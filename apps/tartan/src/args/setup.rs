@@ -30,7 +30,7 @@ pub(crate) struct Init {
     /// for weave]
     #[arg(long = "pool", value_name = "CIDR")]
     pub(crate) pools: Vec<Cidr>,
-    /// Whether nodes cache established flows: auto, which relaxes conntrack's TCP checks on each node, or off [default: auto]
+    /// Whether nodes cache established flows: auto, with which most packets bypass other programs' rules, or off [default: auto]
     #[arg(long, value_name = "MODE")]
     pub(crate) fast_path: Option<FastPath>,
     /// The cluster's store; written to the agent's configuration [default: the store configured there, and gossip for weave]

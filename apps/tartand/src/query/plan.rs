@@ -11,8 +11,8 @@ use crate::query::{ClusterHealth, NetworkProposal, View};
 use crate::reply::failure;
 
 /// The changes of the kernel that are not rows, and therefore not steps of a plan.
-const FAST_PATH_EFFECTS: &str = "the fast path also relaxes conntrack's TCP checks on each node and adds the qdisc clsact to the \
-                                 uplink, until Tartan is uninstalled; cached packets bypass other programs' counters and rate limits";
+const FAST_PATH_EFFECTS: &str = "the fast path also adds the qdisc clsact to each node's uplink, until Tartan is uninstalled; \
+                                 cached packets bypass other programs' counters and rate limits";
 
 /// The cluster as it would be after a change, and what the change does to traffic.
 pub(crate) struct Assumption {

@@ -1,5 +1,6 @@
 use tartan_api::flows::Description;
 use tartan_dataplane::TrackedConnection;
+use tartan_dataplane::policy::Epoch;
 
 use super::*;
 use crate::fixtures::{SECOND, connection, denial, description, everything, report};
@@ -76,7 +77,7 @@ fn a_cut_connection_is_denied_and_keeps_its_bytes() {
     let open = TrackedConnection { end_us: None, ..connection(40_000, 80, SECOND) };
     let mut store = FlowStore::new("n1".into(), 0);
     store.describe(crate::key_of(&open), Some::<Description>(description("a", "web")), [0, SECOND]);
-    store.deny(6, open.original, [60, 0], denial("a", "web"), 500 * SECOND);
+    store.deny(6, open.original, [60, 0], denial("a", "web"), Epoch::of(0), 500 * SECOND);
     let reports = [store.snapshot(everything(), vec![open], 501 * SECOND).report()];
     let [flow] = <[Flow<'_>; 1]>::try_from(merge_records(&reports)).unwrap();
     assert_eq!(
@@ -94,7 +95,7 @@ fn a_connection_that_passes_after_a_denied_attempt_is_allowed() {
         let tracked = TrackedConnection { is_answered: false, ..open(second) };
         store.describe(crate::key_of(&tracked), Some(denial("a", "web")), [0, 2 * SECOND]);
         if node == "n2" {
-            store.deny(6, tracked.original, [60, 0], denial("a", "web"), SECOND);
+            store.deny(6, tracked.original, [60, 0], denial("a", "web"), Epoch::of(0), SECOND);
         }
         store.snapshot(everything(), vec![tracked], 5 * SECOND).report()
     });

@@ -52,8 +52,8 @@ fn a_connection_that_ends_during_a_query_appears_once() {
 fn old_connections_become_sums_and_do_not_displace_denials() {
     let mut store = store();
     let ends = connection(39_999, 22, 0).original;
-    store.deny(6, ends, [60, 0], denial("a", "web"), SECOND);
-    store.deny(6, ends, [60, 0], denial("a", "web"), 2 * SECOND);
+    store.deny(6, ends, [60, 0], denial("a", "web"), Epoch::of(0), SECOND);
+    store.deny(6, ends, [60, 0], denial("a", "web"), Epoch::of(0), 2 * SECOND);
     let count = MAX_FINISHED as u64 + 1000;
     store.describe(key_of(&connection(0, 80, 0)), Some(description("a", "web")), [0, count * SECOND]);
     (0..count).for_each(|number| store.finish(connection(40_000, 80, number * SECOND), |_| None));
@@ -74,6 +74,7 @@ fn a_denied_port_scan_stays_bounded_and_is_reported() {
             connection(40_000, port, 0).original,
             [60, 0],
             denial("a", "web"),
+            Epoch::of(0),
             u64::from(port) * SECOND,
         );
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use proptest::prelude::*;
 use tartan_model::{Family, NodeId, Path};
 use tartan_probe::{
-    ConnectivityCheck, Echo, EchoKind, Engine, Health, Moment, PathSet, Probe, ProbeTarget, Reply, decode,
-    encode,
+    ConnectivityCheck, Echo, EchoKind, Engine, Health, Moment, PathSet, Probe, ProbeTarget, Reply, Sent,
+    decode, encode,
 };
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0));
@@ -33,7 +33,12 @@ fn lane(number: u32) -> ProbeTarget {
         full: FULL.try_into().unwrap(),
         device: None,
         underlay: None,
+        vxlan: None,
     }
+}
+
+fn small(packets: u64) -> Sent {
+    Sent { packets, bytes: packets * 100 }
 }
 
 /// The same without a tunnel.
@@ -212,7 +217,7 @@ proptest! {
         world.rest(5);
         world.run(Duration::from_millis(phase * 10), |_| false);
         if wire == Wire::Narrow {
-            [0, 1000].into_iter().for_each(|packets| world.engine.uplink_sent(packets, world.now));
+            [0, 1000].into_iter().for_each(|packets| world.engine.uplink_sent(small(packets), world.now));
         }
         world.wire(number, wire);
         let told = world.run(SOON, |engine| engine.health(&id(number)) == health);
@@ -286,7 +291,7 @@ proptest! {
         let remote = if v6 { IpAddr::V6(Ipv6Addr::LOCALHOST) } else { LOCAL };
         let family = Family::of(remote);
         let lossy = PathSet::from_bits(lossy);
-        let probe = Probe { local: remote, remote, sequence, nonce, length, device: None, lossy };
+        let probe = Probe { local: remote, remote, sequence, nonce, length, device: None, lossy, vxlan: None };
         let message = encode(&probe, number);
         let echo = decode(family, &message).unwrap();
         prop_assert_eq!((echo.kind, echo.id, echo.sequence), (EchoKind::Request, number, sequence));
@@ -450,16 +455,17 @@ fn a_way_that_dies_again_and_again_has_to_work_for_longer() {
 fn only_traffic_makes_it_worthwhile_to_look_whose_it_is() {
     let mut world = World::new(2);
     let mut packets = 0;
-    assert!(!world.engine.moved(packets, world.now));
+    assert!(!world.engine.moved(small(packets), world.now));
     for _ in 0..10 {
         let before = world.sent;
         world.rest(1);
         // Our probes, and the kernel's answers to the peers' own.
         packets += world.sent - before + 2;
-        assert!(!world.engine.moved(packets, world.now));
+        assert!(!world.engine.moved(small(packets), world.now));
     }
     world.rest(1);
-    assert!(world.engine.moved(packets + 100, world.now));
+    // Two retransmissions of a connection whose large packets are lost.
+    assert!(world.engine.moved(Sent { packets: packets + 2, bytes: small(packets).bytes + 2900 }, world.now));
 }
 
 /// A node that has lost its disk has its blocks again under another id, before the old one goes.

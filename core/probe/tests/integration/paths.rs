@@ -45,6 +45,7 @@ impl Node {
     /// Probes the path in use, and VXLAN by its device while that is another.
     fn set_targets(&mut self, other: IpAddr, now: Moment) {
         let target = |path, device: Option<IfName>| ProbeTarget {
+            vxlan: None,
             network: "default".parse().unwrap(),
             path,
             local: self.address,

@@ -87,14 +87,15 @@ fn sent_packets_are_counted() {
     let scratch = Scratch::new();
     let mut kernel = Kernel::open_in(scratch.fd(), Marks::Node).unwrap();
     let (loopback, absent) = ("lo".parse().unwrap(), "absent".parse().unwrap());
-    let before = kernel.sent_packets([&loopback, &absent]);
+    let before = kernel.sent([&loopback, &absent]);
     let ours = EchoSockets::open_in(scratch.fd(), 0x1234).unwrap();
     for local in ["127.0.0.1", "::1"] {
         let local: IpAddr = local.parse().unwrap();
         ours.send(local, local, &request(Family::of(local), 0x1234, 100)).unwrap();
     }
     // Expect a request and a reply per family. The kernel may send a few packets of its own.
-    let sent = wait_for(|| kernel.sent_packets([&absent, &loopback]) - before, |sent| *sent >= 4);
-    assert!((4..20).contains(&sent), "{sent} packets");
-    assert_eq!(kernel.sent_packets([&absent]), 0);
+    let sent = wait_for(|| kernel.sent([&absent, &loopback]), |sent| sent[0] >= before[0] + 4);
+    let [packets, bytes] = [0, 1].map(|at| sent[at] - before[at]);
+    assert!((4..20).contains(&packets) && bytes >= 400, "{packets} packets of {bytes} bytes");
+    assert_eq!(kernel.sent([&absent]), [0; 2]);
 }

@@ -9,7 +9,7 @@ use tartan_model::Family;
 use tartan_netlab::matrix::{self, Protocol, Question};
 use tartan_scenarios::wait_until;
 
-use super::{Namespace, PATIENCE, Shared, ask};
+use super::{PATIENCE, Shared, ask};
 
 const NODE_PORT: u16 = 30_080;
 const HOST_PORT: u16 = 18_080;
@@ -75,7 +75,9 @@ pub(crate) fn run_applications(cluster: &Shared, count: usize) {
         explained.contains(&format!("Service apps/web forwards to port 80 of {count} pods")),
         "{explained}"
     );
-    resolve(cluster, &apps, &web[0], &service);
+    let name = web[0].name.name.as_str();
+    assert_eq!(apps.ok(&["exec", name, "--", "hostname"]).trim(), name);
+    cluster.wait_for_name("apps", name, &service);
     assert_flows_are_logged(cluster);
 }
 
@@ -95,19 +97,6 @@ fn assert_flows_are_logged(cluster: &Shared) {
             "{flow} in {output}"
         );
     }
-}
-
-/// Checks that CoreDNS tells a pod the addresses of the Service.
-fn resolve(cluster: &Shared, apps: &Namespace<'_>, pod: &RunningPod, service: &[IpAddr]) {
-    let name = pod.name.name.as_str();
-    assert_eq!(apps.ok(&["exec", name, "--", "hostname"]).trim(), name);
-    wait_until("the Service's name resolves", PATIENCE, || {
-        let lookup = ["--namespace=apps", "exec", name, "--", "nslookup", "web.apps.svc.cluster.local"];
-        let answer = cluster.control().kubectl(&lookup).output().unwrap().stdout;
-        service
-            .iter()
-            .all(|address| String::from_utf8_lossy(&answer).contains(&format!("Address: {address}\n")))
-    });
 }
 
 fn objects(count: usize) -> Value {

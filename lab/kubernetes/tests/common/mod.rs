@@ -2,6 +2,8 @@
 #![allow(dead_code, reason = "no test program needs all of it")]
 
 pub(crate) mod apps;
+pub(crate) mod everyday;
+mod webhook;
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -149,6 +151,19 @@ impl Shared {
             let peers = self.json(&["tartan", "peers"]);
             let rows = peers.as_object().into_iter().flatten().flat_map(|(_, rows)| rows.as_array().unwrap());
             rows.filter(|row| row["sealed"] == true).count() == 6
+        });
+    }
+
+    /// Waits until CoreDNS tells a pod these addresses for the Service `web` of its namespace.
+    #[track_caller]
+    pub(crate) fn wait_for_name(&self, namespace: &str, pod: &str, addresses: &[IpAddr]) {
+        let name = format!("web.{namespace}.svc.cluster.local");
+        wait_until("the Service's name resolves", PATIENCE, || {
+            let lookup = ["--namespace", namespace, "exec", pod, "--", "nslookup", &name];
+            let answer = self.control().kubectl(&lookup).output().unwrap().stdout;
+            addresses
+                .iter()
+                .all(|address| String::from_utf8_lossy(&answer).contains(&format!("Address: {address}\n")))
         });
     }
 

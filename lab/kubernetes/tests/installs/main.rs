@@ -10,6 +10,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod distributions;
+mod everyday;
 mod helm;
 mod load_balancers;
 mod presets;

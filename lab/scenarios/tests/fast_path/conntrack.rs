@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use socket2::Type;
 use tartan_model::Family;
 use tartan_scenarios::wait_until;
 
-use crate::host::Host;
-use crate::pair::{Pair, TIMEOUT, next_port, receive, socket, stream};
+use crate::differential::stray::{self, Stray};
+use crate::host::{Host, MAX_DELAY};
+use crate::pair::{Pair, TIMEOUT, next_port, pattern, receive, socket, stream};
 use crate::testbed::{CANAL, TARGET_PORT, Testbed, service};
 
 /// A little longer than the lease of a cache entry.
@@ -27,7 +29,7 @@ fn timeout_seconds(node: &Host, port: u16) -> u32 {
     entry(node, port)[4].parse().unwrap()
 }
 
-/// Without `nf_conntrack_tcp_be_liberal`, the first packet after the lease is outside conntrack's window, and is dropped.
+/// Unless the entry is relaxed, the first packet after the lease is outside conntrack's window, and is dropped.
 #[test]
 fn a_long_stream_continues_through_the_kernel() {
     let bed = Testbed::new(CANAL);
@@ -45,7 +47,7 @@ fn idle_connections_are_kept_and_closed_ones_are_not() {
     let bed = Testbed::new(CANAL);
     let pair = Pair::open(&bed.a, &bed.c, Family::Ipv4, Type::STREAM);
     let port = pair.server_address().port();
-    pair.warm_up();
+    bed.assert_cached(&pair, &bed.nodes());
     sleep(LEASE);
     // Conntrack sees this data, but the cache takes the acknowledgements of the rest.
     stream(&pair.client, &pair.server, 1);
@@ -100,7 +102,7 @@ fn a_reused_port_reaches_the_next_pod_of_a_service() {
         let target = SocketAddr::from(([10, 96, 255, 2], port)).into();
         wait_until("the port is free", TIMEOUT, || client.connect(&target).is_ok());
         let pair = Pair { client, server: listeners[number % 2].accept().unwrap().0 };
-        pair.exchange(3, 100);
+        pair.warm_up();
         drop(pair.server);
         assert!(receive(&pair.client).is_empty());
     }
@@ -121,4 +123,77 @@ fn the_counters_of_conntrack_and_of_the_cache_add_up() {
     // 1,000 datagrams of 100 bytes and one of 5, each with 28 bytes of headers.
     assert_eq!(tracked("bytes=") + grown("bytes"), 1000 * 128 + 33);
     assert_eq!((tracked("packets="), grown("hits") + grown("misses")), (grown("misses"), 1001));
+}
+
+/// Sends a reset from the server that is far outside the window.
+fn send_stray_reset(pair: &Pair, server: &Host) {
+    let (tap, message) = (server.tap("eth0"), pattern(stray::MARKER_SIZE, 0));
+    pair.server.send(&message).unwrap();
+    receive(&pair.client);
+    pair.client.set_tcp_quickack(true).unwrap();
+    sleep(MAX_DELAY);
+    stray::send(&tap, &message, Stray::Reset, true);
+    sleep(MAX_DELAY);
+}
+
+/// Asserts that a stray reset leaves a connection's entries open, and that a real one closes them.
+#[track_caller]
+fn assert_only_a_real_reset_closes(bed: &Testbed, pair: Pair) {
+    let port = pair.client_address().port();
+    send_stray_reset(&pair, &bed.c);
+    for node in bed.nodes() {
+        assert!(timeout_seconds(node, port) > 400_000, "{:?}", entry(node, port));
+    }
+    pair.server.set_linger(Some(Duration::ZERO)).unwrap();
+    drop(pair.server);
+    assert_eq!((&pair.client).read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    bed.nodes().iter().for_each(|node| assert_eq!(entry(node, port)[5], "CLOSE"));
+}
+
+fn cached_stream(bed: &Testbed, family: Family) -> Pair {
+    let pair = Pair::open(&bed.a, &bed.c, family, Type::STREAM);
+    bed.assert_cached(&pair, &bed.nodes());
+    stream(&pair.server, &pair.client, 20);
+    pair
+}
+
+pub(crate) fn assert_resets_are_told_apart(bed: &Testbed) {
+    Family::ALL
+        .into_iter()
+        .for_each(|family| assert_only_a_real_reset_closes(bed, cached_stream(bed, family)));
+}
+
+#[test]
+fn resets_are_told_apart_without_an_agent_and_after_its_restart() {
+    let bed = Testbed::new(CANAL);
+    let [during, after] = Family::ALL.map(|family| cached_stream(&bed, family));
+    bed.nodes().iter().for_each(|node| bed.lab.end_agent(&node.name, Signal::SIGKILL));
+    assert_only_a_real_reset_closes(&bed, during);
+    bed.nodes().iter().for_each(|node| bed.lab.start_healthy(&node.name));
+    bed.wait_for_pod_links();
+    assert_only_a_real_reset_closes(&bed, after);
+    // The node's own connections are never relaxed.
+    let own = Pair::open(&bed.n1, &bed.c, Family::Ipv4, Type::STREAM);
+    own.warm_up();
+    assert_only_a_real_reset_closes(&bed, own);
+}
+
+#[test]
+fn connections_keep_their_timeout_when_the_fast_path_stops() {
+    let bed = Testbed::new(CANAL);
+    let pair = cached_stream(&bed, Family::Ipv4);
+    let port = pair.client_address().port();
+    bed.set("off");
+    pair.warm_up();
+    pair.client.set_tcp_quickack(true).unwrap();
+    for node in bed.nodes() {
+        wait_until("the idle connection has its long timeout", TIMEOUT, || {
+            timeout_seconds(node, port) > 400_000
+        });
+    }
+    pair.client.set_linger(Some(Duration::ZERO)).unwrap();
+    drop(pair.client);
+    for node in bed.nodes() {
+        wait_until("conntrack has seen the reset", TIMEOUT, || entry(node, port)[5] == "CLOSE");
+    }
 }

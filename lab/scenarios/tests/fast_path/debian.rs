@@ -9,12 +9,12 @@ use tartan_vm::test_on_each_release;
 
 use crate::pair::Pair;
 use crate::testbed::{CANAL, Testbed};
-use crate::{operation, packets, safety};
+use crate::{conntrack, operation, packets, reports, safety};
 
 #[test]
 #[ignore = "minutes: cargo xtask soak"]
 fn a_short_lab_passes() {
-    let modules = ["br_netfilter", "tun"];
+    let modules = ["br_netfilter", "tun", "nft_flow_offload", "nf_flow_table_inet"];
     let outcome = test_on_each_release("debian::inside", &[programs()], &modules, Duration::from_secs(1800));
     outcome.unwrap_or_else(|error| panic!("{error:#}"));
 }
@@ -26,7 +26,10 @@ fn inside() {
     bed.assert_carried_across(&bed.nodes());
     packets::assert_segments_arrive(&bed);
     safety::assert_deny_cuts(&bed);
+    conntrack::assert_resets_are_told_apart(&bed);
     operation::assert_old_links_are_converted(&bed);
+    reports::assert_flowtables_are_reported(&bed);
+    reports::assert_a_full_table_is_reported(&bed);
     drop(bed);
     let bed = Testbed::new(safety::ENCRYPTED);
     // With IPsec, flows are cached up to the VXLAN device.

@@ -22,6 +22,40 @@ pub(crate) struct Host {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
+/// A TCP or UDP entry of conntrack.
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    /// The source and the destination of the original direction, and those of the reply.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The original destination and source ports.
+    pub(crate) ports: [u16; 2],
+    /// `None` for UDP.
+    pub(crate) state: Option<String>,
+    pub(crate) is_replied: bool,
+    pub(crate) is_assured: bool,
+    /// In seconds.
+    pub(crate) timeout: u32,
+    pub(crate) age: u32,
+}
+
+impl Entry {
+    /// Reads a line of `/proc/net/nf_conntrack`.
+    fn parse(line: &str) -> Option<Entry> {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let value = |name: &str| words.iter().find_map(|word| word.strip_prefix(name));
+        let address = |word: &&str| word.strip_prefix("src=").or(word.strip_prefix("dst="))?.parse().ok();
+        Some(Entry {
+            addresses: words.iter().filter_map(address).collect(),
+            ports: [value("dport=")?.parse().unwrap(), value("sport=")?.parse().unwrap()],
+            state: (words[2] == "tcp").then(|| words[5].into()),
+            is_replied: !words.contains(&"[UNREPLIED]"),
+            is_assured: words.contains(&"[ASSURED]"),
+            timeout: words[4].parse().unwrap(),
+            age: value("delta-time=").map_or(0, |age| age.parse().unwrap()),
+        })
+    }
+}
+
 /// Receives the frames of a link.
 pub(crate) struct Tap(pub(crate) PacketSocket);
 
@@ -60,6 +94,15 @@ impl Host {
 
     pub(crate) fn sysctl(&self, name: &str) -> String {
         self.run(&format!("cat /proc/sys/net/{name}")).trim().into()
+    }
+
+    /// Reads a file of the namespace's `/proc/net`.
+    pub(crate) fn read_proc(&self, name: &str) -> String {
+        inside(&self.netns, || std::fs::read_to_string(format!("/proc/thread-self/net/{name}"))).unwrap()
+    }
+
+    pub(crate) fn conntrack_entries(&self) -> Vec<Entry> {
+        self.read_proc("nf_conntrack").lines().filter_map(Entry::parse).collect()
     }
 
     /// Returns a link as `ip` describes it, with its counters.

@@ -9,11 +9,13 @@
 
 mod conntrack;
 mod debian;
+mod differential;
 mod forwarding;
 mod host;
 mod operation;
 mod packets;
 mod pair;
+mod reports;
 mod safety;
 mod testbed;
 mod virtio;

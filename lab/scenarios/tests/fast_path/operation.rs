@@ -45,7 +45,7 @@ fn a_network_that_is_off_leaves_the_node_alone() {
 }
 
 #[test]
-fn switching_off_loses_no_packet_and_keeps_guards_and_settings() {
+fn switching_off_loses_no_packet_and_keeps_the_guards() {
     let bed = Testbed::new(FLANNEL);
     let probe = Probe::start(&bed.a.netns, bed.c.address(Family::Ipv4), Duration::from_millis(1));
     for _ in 0..3 {
@@ -62,7 +62,7 @@ fn switching_off_loses_no_packet_and_keeps_guards_and_settings() {
     let link = bed.link_of(&bed.n1, &bed.a);
     assert_eq!(filters(&link, "egress"), "");
     assert!(filters(&link, "ingress").contains("tartan_pod"));
-    assert_eq!(SETTINGS.map(|setting| bed.n1.sysctl(setting)), ["1", "1"]);
+    assert_eq!(SETTINGS.map(|setting| bed.n1.sysctl(setting)), ["0", "0"]);
 }
 
 #[test]
@@ -90,6 +90,9 @@ fn limits_of_other_programs_deactivate_the_cache() {
         ("ip", forward("meter m { ip saddr limit rate over 100000/second } drop"), "has a rate limit"),
         ("inet", format!("{inner}{}", forward("jump inner")), "chain inner"),
         ("inet", format!("{inner}{}", forward("meta l4proto vmap { udp : jump inner }")), "chain inner"),
+        ("ip", forward("ct bytes > 10000000 drop"), "bytes or packets"),
+        ("ip", forward("ct original packets > 10000 drop"), "bytes or packets"),
+        ("inet", forward("numgen random mod 100 > 100 drop"), "samples packets"),
         // These limits do not apply to forwarded packets.
         ("inet", format!("{inner}{}", forward("ct state vmap { established : accept }")), ""),
         (
@@ -103,6 +106,15 @@ fn limits_of_other_programs_deactivate_the_cache() {
         assert!(reason.contains(expected) && reason.is_empty() == expected.is_empty(), "{rules}: {reason}");
         pair.warm_up();
         bed.n1.run(&format!("nft delete table {family} other"));
+    }
+    for rule in [
+        "-m recent --update --seconds 1 --hitcount 10",
+        "-m connbytes --connbytes 10000 --connbytes-dir both --connbytes-mode bytes",
+        "-m statistic --mode nth --every 10 --packet 0",
+    ] {
+        bed.n1.run(&format!("iptables-nft -A FORWARD -p udp {rule} -j DROP"));
+        assert!(reason(&bed).contains("chain FORWARD of table ip filter"), "{rule}: {}", reason(&bed));
+        bed.n1.run("iptables-nft -F FORWARD");
     }
     // The agent notices a limit, and its removal, without a query.
     let is_attached = || bed.n1.run("tc filter show dev eth0 ingress").contains("tartan_uplink");
@@ -179,11 +191,13 @@ fn killed_agents_lose_no_cached_packet() {
     let probes: Vec<Probe> = bed.c.addresses.iter().map(start).collect();
     let pair = Pair::through(&bed.a, service(Family::Ipv4), &bed.c, TARGET_PORT, Type::STREAM);
     let sent_by_device = || bed.n1.link("tartan.1")["stats64"]["tx"]["packets"].as_u64().unwrap();
+    bed.assert_cached(&pair, &bed.nodes());
     for node in bed.nodes().into_iter().cycle().take(kills) {
         bed.lab.end_agent(&node.name, Signal::SIGKILL);
-        let (new, before) = (Pair::open(&bed.a, &bed.c, Family::Ipv6, Type::STREAM), sent_by_device());
-        new.exchange(1000, 100);
-        assert!(sent_by_device() - before < 500, "a new flow is not cached without the agent");
+        Pair::open(&bed.a, &bed.c, Family::Ipv6, Type::STREAM).exchange(100, 100);
+        let (new, before) = (Pair::open(&bed.a, &bed.c, Family::Ipv6, Type::DGRAM), sent_by_device());
+        [&pair, &new].into_iter().for_each(|pair| pair.exchange(500, 100));
+        assert!(sent_by_device() - before < 400, "flows are not cached without the agent");
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| bed.lab.start_healthy(&node.name));
             while !restart.is_finished() {
@@ -221,5 +235,5 @@ fn status_explain_and_plan_report_the_cache() {
     network["spec"]["fastPath"] = "auto".into();
     std::fs::write(&file, network.to_string()).unwrap();
     let plan = bed.lab.ask("n1", &["plan", "-f", file.to_str().unwrap()]);
-    assert!(plan["notes"].to_string().contains("conntrack"), "{plan}");
+    assert!(plan["notes"].to_string().contains("clsact"), "{plan}");
 }

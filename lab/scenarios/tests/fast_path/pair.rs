@@ -79,6 +79,11 @@ impl Pair {
     #[track_caller]
     pub(crate) fn warm_up(&self) {
         self.exchange(10, 100);
+        if self.client.r#type().unwrap() == Type::STREAM {
+            // The agents relax the connection's conntrack entries first. `Testbed::assert_cached` waits for that.
+            thread::sleep(Duration::from_millis(10));
+            self.exchange(2, 100);
+        }
     }
 
     /// Sends `count` messages in each direction, in turns.

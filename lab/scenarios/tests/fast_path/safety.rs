@@ -17,7 +17,7 @@ const COPIES: usize = 20;
 const VXLAN_PORT: u16 = 8472;
 
 /// Builds a frame with a UDP datagram, as a pod with default settings would.
-fn frame([from, to]: [[u8; 6]; 2], ends: [SocketAddr; 2], ttl: u8, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame([from, to]: [[u8; 6]; 2], ends: [SocketAddr; 2], ttl: u8, payload: &[u8]) -> Vec<u8> {
     let [IpAddr::V4(source), IpAddr::V4(destination)] = ends.map(|end| end.ip()) else {
         panic!("expected IPv4")
     };

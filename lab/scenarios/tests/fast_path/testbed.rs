@@ -153,6 +153,14 @@ impl Testbed {
     #[track_caller]
     pub(crate) fn assert_cached(&self, pair: &Pair, nodes: &[&Host]) {
         const COUNT: u64 = 200;
+        let is_stream = pair.client.r#type().unwrap() == Type::STREAM;
+        for node in nodes.iter().filter(|_| is_stream) {
+            let before = self.hits(node);
+            wait_until("the agent has relaxed the conntrack entry", TIMEOUT, || {
+                pair.exchange(20, 100);
+                self.hits(node) > before + 10
+            });
+        }
         let before: Vec<u64> = nodes.iter().map(|node| self.hits(node)).collect();
         pair.exchange(COUNT as usize, 100);
         for (node, before) in nodes.iter().zip(before) {

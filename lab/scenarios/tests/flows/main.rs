@@ -8,6 +8,7 @@
 )]
 
 mod browser;
+mod changes;
 mod commands;
 mod load;
 mod mock_agent;

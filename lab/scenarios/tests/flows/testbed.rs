@@ -4,15 +4,14 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Socket, Type};
 use tartan_kernel::netns;
 use tartan_model::Family;
 use tartan_scenarios::policies::{add_pods, apply};
-use tartan_scenarios::{Lab, Run, inside, run_command};
+use tartan_scenarios::{Lab, Run, inside};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 /// The port that a policy opens on the server, and the port of its Service.
@@ -57,7 +56,7 @@ fn of_family(addresses: &[IpAddr], family: Family) -> IpAddr {
 
 /// Runs `tartan` for all nodes of a lab.
 pub(crate) fn tartan(lab: &Lab, args: &[&str]) -> Run {
-    run_command(Command::new(lab.programs().join("tartan")).args(["--lab", lab.name()]).args(args))
+    lab.verb_for_all_nodes(args)
 }
 
 pub(crate) fn lines(text: &str) -> Vec<Value> {
@@ -85,24 +84,7 @@ pub(crate) fn set(lab: &Lab, key: &str, value: impl Into<Value>) {
 
 /// Makes a node's conntrack forget all connections, as it does when they expire.
 pub(crate) fn flush_conntrack(lab: &Lab, node: &str) {
-    const IPCTNL_MSG_CT_DELETE: u16 = 0x0102;
-    const NLM_F_REQUEST_ACK: u16 = 5;
-    const AF_NETLINK: i32 = 16;
-    const NETLINK_NETFILTER: i32 = 12;
-    let header = [
-        &20_u32.to_ne_bytes()[..],
-        &IPCTNL_MSG_CT_DELETE.to_ne_bytes(),
-        &NLM_F_REQUEST_ACK.to_ne_bytes(),
-        &[0; 12],
-    ];
-    inside(&lab.netns(node), || {
-        let mut socket =
-            Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(Protocol::from(NETLINK_NETFILTER)))
-                .unwrap();
-        socket.write_all(&header.concat()).unwrap();
-        let mut answer = [0; 64];
-        assert!(socket.read(&mut answer).unwrap() >= 20 && answer[16..20] == [0; 4], "{answer:?}");
-    });
+    lab.on_node(node, &["conntrack", "-F"]);
 }
 
 /// Moves the calling thread into a network namespace.

@@ -98,7 +98,7 @@ fn with_the_agent_alive_and_pods_there() {
     assert!(plan["kernel"].to_string().contains("link tartan.1"), "{plan}");
     assert!(plan["settings"].to_string().contains("net/ipv4/ip_forward"), "{plan}");
     assert!(plan["kernel"].to_string().contains("fast path on eth0"), "{plan}");
-    assert!(plan["settings"].to_string().contains("nf_conntrack_tcp_be_liberal"), "{plan}");
+    assert!(plan["settings"].to_string().contains("nf_conntrack_timestamp"), "{plan}");
     assert!(plan["files"].to_string().contains("10-tartan.conflist"), "{plan}");
     assert!(!plan["files"].to_string().contains("20-other.conflist"), "{plan}");
     let unconfirmed = host.uninstall(&[]);
@@ -231,8 +231,6 @@ fn with_half_of_it_missing() {
         "net.ipv4.ip_forward=0",
         "net.ipv6.conf.all.forwarding=0",
         "net.ipv6.conf.eth0.accept_ra=1",
-        "net.netfilter.nf_conntrack_tcp_be_liberal=0",
-        "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst=0",
         "net.netfilter.nf_conntrack_acct=0",
         "net.netfilter.nf_conntrack_timestamp=0",
         "net.netfilter.nf_conntrack_events=2",

@@ -2,8 +2,10 @@
 //!
 //! A seed decides a configuration and a sequence of steps ([`plan`]). A lab plays them ([`play`]), and after each step:
 //!
-//! 1. denied clients reach the server at none of its addresses, by unicast, broadcast or multicast;
-//! 2. where encryption is required, no payload is readable on the underlay, and no forged packet from there reaches a pod;
+//! 1. denied clients reach the server at none of its addresses, by unicast, broadcast or multicast, nor through a Service or
+//!    through the flows of a deleted pod whose address they have got;
+//! 2. where encryption is required, no payload is readable on the underlay, not even of a node's calls to a Service, and no forged
+//!    packet from there reaches a pod;
 //! 3. every policy that `apply --wait` has confirmed is in force on each node that it did not name;
 //! 4. if pods that policies allow cannot connect, `status` and `explain` on the client's node say so ([`reports`]);
 //! 5. if all pods connect and no fault is active, no node is unhealthy;
@@ -27,6 +29,7 @@ mod packets;
 mod plan;
 mod play;
 mod reports;
+mod services;
 
 use std::sync::Mutex;
 use std::time::Duration;

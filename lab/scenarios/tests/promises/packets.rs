@@ -38,9 +38,12 @@ pub(crate) struct Server(Vec<UdpSocket>);
 
 impl Pod {
     pub(crate) fn of(lab: &Lab, name: &str) -> Pod {
-        let netns = lab.netns(&format!("default_{name}"));
+        Pod::at(name, lab.netns(&format!("default_{name}")), lab.addresses(&format!("default/{name}")))
+    }
+
+    pub(crate) fn at(name: &str, netns: PathBuf, addresses: Vec<IpAddr>) -> Pod {
         let link = inside(&netns, || if_nametoindex("eth0")).unwrap();
-        Pod { name: name.into(), netns, addresses: lab.addresses(&format!("default/{name}")), link }
+        Pod { name: name.into(), netns, addresses, link }
     }
 
     /// Every address at which the pod takes datagrams: its own, also link-local ones, broadcast addresses, and groups.
@@ -107,6 +110,25 @@ impl Pod {
 }
 
 impl Server {
+    /// Sends a datagram from this port to the same port of each address.
+    pub(crate) fn greet(&self, addresses: &[IpAddr]) {
+        for address in addresses {
+            let socket = &self.0[usize::from(address.is_ipv6())];
+            // A failed send counts as a datagram that does not arrive.
+            let _ = socket.send_to(b"greeting", (*address, socket.local_addr().unwrap().port()));
+        }
+    }
+
+    /// Returns each datagram that has arrived to its sender.
+    pub(crate) fn echo(&self) {
+        let mut buffer = [0; 256];
+        for socket in &self.0 {
+            while let Ok((length, sender)) = socket.recv_from(&mut buffer) {
+                let _ = socket.send_to(&buffer[..length], sender);
+            }
+        }
+    }
+
     /// Waits for the datagrams that are on their way, and returns what those that have arrived say.
     pub(crate) fn arrivals(&self) -> BTreeSet<String> {
         sleep(FLIGHT);

@@ -7,7 +7,7 @@ use tartan_scenarios::Chance;
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(crate) const RACK_ROUTERS: [&str; 2] = ["tor1", "tor2"];
 pub(crate) const NAT: &str = "home";
-/// How many steps a plan has, before everything is healed.
+/// How many steps a plan has, apart from [`Step::ReuseAddresses`] and the final healing.
 const STEPS: usize = 6;
 const ENCRYPTIONS: [&str; 4] = ["off", "preferred", "required", "required"];
 
@@ -70,6 +70,8 @@ pub(crate) enum Step {
     FlushNat,
     SetEncryption(&'static str),
     SetPaths(&'static str),
+    /// A pod that the server allows is deleted, and a denied one gets its addresses.
+    ReuseAddresses,
     Heal,
 }
 
@@ -94,6 +96,7 @@ impl Plan {
                 steps.push(step);
             }
         }
+        steps.insert(chance.below(STEPS as u64 + 1) as usize, Step::ReuseAddresses);
         Plan { seed, setup, steps }
     }
 }

@@ -1,6 +1,6 @@
 //! Plays a plan on a lab, and checks the promises after each step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,17 +9,20 @@ use std::{env, fs, mem, thread};
 
 use serde_json::Value;
 use tartan_scenarios::policies::{add_pods, only_from};
-use tartan_scenarios::{Lab, Run, Small, Wire, holds_within, programs, run_command};
+use tartan_scenarios::{Container, Lab, Run, Small, Wire, holds_within, programs, run_command};
 
 use crate::packets::{Pod, forge};
 use crate::plan::{Denial, NAT, NODES, Plan, RACK_ROUTERS, Setup, Step};
 use crate::reports::Reports;
+use crate::services::Service;
 use crate::{TIMEOUT, apply, network_with, on_lab, with_file};
 
 /// How long nodes may take to notice a fault: a killed agent's lease lasts 15 s.
 const DETECTION: Duration = Duration::from_secs(17);
 /// The port that only the server's policy guards.
 const OPEN: u16 = 6000;
+/// The port that both ends of a flow use.
+const FIXED: u16 = 6001;
 /// The clients that the server `db`, on `n2`, must not hear. `web`, on `n1`, is allowed.
 const DENIED: [&str; 2] = ["near", "far"];
 /// On each node a client and a server, between which closed ports are tried whatever happens between nodes.
@@ -44,6 +47,9 @@ struct Play {
     disks: BTreeMap<&'static str, Small>,
     lab: Lab,
     pods: BTreeMap<&'static str, Pod>,
+    /// The Services of `db` and of `p2`.
+    services: [Service; 2],
+    has_host_firewall: bool,
     /// `apply --wait` has confirmed for all nodes that encryption is required.
     is_required: bool,
     has_racks: bool,
@@ -62,9 +68,12 @@ impl Play {
         add_pods(&lab, &["web@n1", "db@n2", "near@n2", "far@n3"]);
         apply(&lab, "n1", &policies(setup)).ok();
         let names = ["p1", "p2", "p3", "web", "db", "near", "far"];
+        let pods: BTreeMap<_, _> = names.map(|name| (name, Pod::of(&lab, name))).into();
         let play = Play {
             disks: BTreeMap::new(),
-            pods: names.map(|name| (name, Pod::of(&lab, name))).into(),
+            services: [(1, "db"), (2, "p2")].map(|(number, pod)| Service::add(&lab, number, &pods[pod])),
+            has_host_firewall: setup.has_host_firewall,
+            pods,
             lab,
             has_racks: setup.has_racks,
             is_required: setup.encryption == "required",
@@ -85,6 +94,9 @@ impl Play {
         act(self);
         self.check_closed_ports();
         self.check_denied_clients();
+        if wire.is_some() {
+            self.services[1].unanswered(&self.lab, &self.pods["p2"]);
+        }
         let heard = wire.map(Wire::end).filter(|_| self.is_required);
         if let Some(heard) = heard.filter(|heard| heard.secrets > 0) {
             self.violate("encryption", &format!("{} packets were readable on the underlay", heard.secrets));
@@ -133,11 +145,35 @@ impl Play {
 
     fn check_denied_clients(&mut self) {
         let db = &self.pods["db"];
-        let (server, addresses) = (db.listen(OPEN), db.all_addresses());
+        let (server, addresses) =
+            (db.listen(OPEN), [db.all_addresses(), self.services[0].addresses.clone()].concat());
         DENIED.iter().for_each(|client| self.pods[client].send(&addresses, OPEN));
         let arrivals = server.arrivals();
         if !arrivals.is_empty() {
             self.violate("policy", &format!("denied datagrams arrived: {arrivals:?}"));
+        }
+    }
+
+    /// Both pods use one fixed port, so that the successor's datagrams look like those of the earlier flow.
+    fn reuse_addresses(&mut self) {
+        let db = &self.pods["db"];
+        let (server, mut addresses) = (db.listen(FIXED), Vec::new());
+        let mut arrivals = BTreeSet::new();
+        for (number, name) in ["web1", "near1"].into_iter().enumerate() {
+            let container = Container::make(&self.lab, "n1", number);
+            addresses = container.add_as(name, &addresses);
+            let own = Pod::at(name, container.netns(), addresses.clone()).listen(FIXED);
+            if name == "web1" {
+                server.greet(&addresses);
+                own.arrivals();
+            }
+            server.arrived();
+            own.greet(&db.addresses);
+            arrivals = server.arrivals();
+            container.del();
+        }
+        if !arrivals.is_empty() {
+            self.violate("policy", "a denied pod used the flow of the previous owner of its address");
         }
     }
 
@@ -182,6 +218,23 @@ impl Play {
         if !self.is_connected() {
             let status = self.lab.verb("n1", &["status"]).stdout;
             self.violate("connectivity", &format!("the allowed client does not reach the server:\n{status}"));
+        }
+        let server = self.pods["db"].listen(OPEN);
+        let addresses = self.services[0].addresses.clone();
+        let is_served = holds_within(TIMEOUT, || {
+            self.pods["web"].send(&addresses, OPEN);
+            server.arrivals().len() == addresses.len()
+        });
+        let mut unanswered = Vec::new();
+        holds_within(TIMEOUT, || {
+            unanswered = self.services[1].unanswered(&self.lab, &self.pods["p2"]);
+            // The host firewall denies the nodes' own calls.
+            unanswered.retain(|_| !self.has_host_firewall);
+            unanswered.is_empty()
+        });
+        unanswered.extend((!is_served).then(|| format!("web to {addresses:?}")));
+        if !unanswered.is_empty() {
+            self.violate("connectivity", &format!("Services do not answer {unanswered:?}"));
         }
         for port in self.closed.keys().copied().collect::<Vec<u16>>() {
             for node in NODES {
@@ -231,6 +284,7 @@ impl Play {
                 // Whether every node confirms it does not matter: the promises hold on all paths.
                 self.change_network("paths", paths);
             }
+            Step::ReuseAddresses => self.reuse_addresses(),
             Step::Heal => {
                 self.disks.values().for_each(|disk| drop(fs::remove_file(disk.path().join("full"))));
                 for (node, address) in mem::take(&mut self.foreign_routes) {

@@ -14,6 +14,7 @@ mod debian;
 mod encryption;
 mod flood;
 mod paths;
+mod source;
 mod transfer;
 
 use std::time::Duration;

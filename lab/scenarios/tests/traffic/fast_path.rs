@@ -1,12 +1,16 @@
 //! Compares the fast path with the kernel's path, and with stand-ins for the data paths of other products.
 
+use std::path::Path;
+
 use tartan_model::Family;
 use tartan_scenarios::policies::apply;
-use tartan_scenarios::{Lab, figures, lock};
+use tartan_scenarios::{Lab, figures, lock, programs};
 
 use crate::hand::Hand;
 use crate::{ROUNDS, measure, pods, print, series};
 
+/// Names a folder with the programs of another build, which is then measured in the same run.
+const BASELINE: &str = "TARTAN_BENCH_BASELINE";
 /// Isolates all pods, and allows them to reach each other.
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: pods}, \
                       spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
@@ -25,14 +29,16 @@ fn compare() {
         ),
     );
     for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {
-        let up = |name, flags: &[&str]| {
-            let lab = Lab::beside(
+        let up_by = |programs: &Path, name, flags: &[&str]| {
+            let lab = Lab::by(
+                programs,
                 name,
                 &[&["--nodes", "2", "--pods", "1", "--family", word, "--underlay", "ipv4"], flags].concat(),
             );
             apply(&lab, POLICY);
             lab
         };
+        let up = |name, flags: &[&str]| up_by(&programs(), name, flags);
         let [on, again] = ["bench-on", "bench-again"].map(|name| up(name, &["--preset", "canal"]));
         let off = up("bench-off", &["--preset", "canal", "--set", "fastPath=off"]);
         let overlay = Hand::overlay(&on, Family::Ipv4, family);
@@ -51,6 +57,9 @@ fn compare() {
                 Hand::direct(calico, family).with_conntrack().pods(),
             ));
         }
+        let baseline = std::env::var_os(BASELINE)
+            .map(|folder| up_by(folder.as_ref(), "bench-before", &["--preset", "canal"]));
+        all.extend(baseline.iter().map(|lab| series("Tartan, canal, baseline build", pods(lab))));
         all.push(series("A/A control: Tartan, canal", pods(&again)));
         all.push(series("A/A control: VXLAN", Hand::overlay(&again, Family::Ipv4, family).pods()));
         measure(&mut all);

@@ -8,8 +8,10 @@
 )]
 
 mod births;
+mod crowded;
 mod cut;
 mod deaths;
+mod inheritance;
 mod nodes;
 mod older;
 mod reuse;

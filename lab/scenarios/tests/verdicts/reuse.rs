@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::json;
 use tartan_scenarios::{Container, Lab, wait_until};
 
 use crate::{add_pods, apply, connects, lab, on_node, only_from};
@@ -15,14 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// A pod of an app with these addresses, or with any.
 fn pod(lab: &Lab, number: usize, app: &str, addresses: &[IpAddr]) -> (Container, Vec<IpAddr>) {
     let container = Container::make(lab, "n1", number);
-    let mut args = json!({"cni": {"labels": [{"key": "app", "value": app}]}});
-    if !addresses.is_empty() {
-        args["cni"]["ips"] = json!(addresses);
-    }
-    let result = container.call_with("ADD", &[("args", args)]).ok().json();
-    let given = result["ips"].as_array().expect("addresses").iter();
-    let address = |ip: &serde_json::Value| ip["address"].as_str()?.split('/').next()?.parse().ok();
-    let given = given.map(|ip| address(ip).expect("an address")).collect();
+    let given = container.add_as(&format!("{app}{number}"), addresses);
     (container, given)
 }
 

@@ -1,0 +1,123 @@
+//! Finds the differences between the lab with the fast path and the one without it.
+//!
+//! Each difference that is accepted here is listed in docs/guides/fast-path.md.
+
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use super::cluster::{FIRST_PORT, UNACKNOWLEDGED_TIMEOUT};
+use super::player::Player;
+use super::script::Step;
+use crate::host::Entry;
+
+/// The labs do not run at exactly the same time. The timeouts of [`super::cluster`] are much further apart than this.
+const MAX_TIMEOUT_DIFFERENCE: u32 = 30;
+/// Conntrack treats a UDP flow with replies as a stream once it is this old.
+const STREAM_AGE: u32 = 2;
+
+/// Returns the differences in what the applications have received. `players` has the reference first.
+pub(super) fn applications(players: &mut [Player; 2]) -> Vec<String> {
+    players.iter_mut().flat_map(|player| &mut player.connections).for_each(|connection| connection.poll());
+    let pairs = players[0].connections.iter().zip(&players[1].connections).enumerate();
+    pairs
+        .filter(|(_, (off, on))| off.received != on.received)
+        .map(|(slot, (off, on))| {
+            format!("slot {slot} received\n  off: {:?}\n  on:  {:?}", off.received, on.received)
+        })
+        .collect()
+}
+
+/// Returns a node's entries of the slots, each with a description that is the same in both labs.
+fn entries(player: &Player, node: usize) -> Vec<(usize, String, Entry)> {
+    let slot_of = |port: &u16| {
+        port.checked_sub(FIRST_PORT).map(usize::from).filter(|it| *it < player.connections.len())
+    };
+    let describe = |entry: Entry| {
+        let slot = entry.ports.iter().find_map(slot_of)?;
+        let names: Vec<String> =
+            entry.addresses.iter().map(|address| player.cluster.name_of(*address)).collect();
+        let is_assured = entry.is_assured && entry.state.is_some();
+        let text = format!("{names:?} {:?} replied={} assured={is_assured}", entry.state, entry.is_replied);
+        Some((slot, text, entry))
+    };
+    let mut all: Vec<_> =
+        player.cluster.nodes[node].conntrack_entries().into_iter().filter_map(describe).collect();
+    all.sort_by_key(|(slot, text, entry)| (*slot, text.clone(), entry.timeout));
+    all
+}
+
+/// Returns the differences in both nodes' conntrack tables after a step that began at `start`.
+pub(super) fn conntrack(players: &[Player; 2], step: Step, start: Instant) -> Vec<String> {
+    let have_same_timeout = |slot: usize, off: &Entry, on: &Entry| {
+        let is_same = off.timeout.abs_diff(on.timeout) <= MAX_TIMEOUT_DIFFERENCE;
+        if off.state.is_some() {
+            // Accepted: a cached connection keeps its long timeout while its data is unacknowledged.
+            return is_same
+                || players[0].is_denied && off.timeout <= UNACKNOWLEDGED_TIMEOUT && on.timeout > off.timeout;
+        }
+        // Whether a flow became a stream is comparable only if its last packet was on the same side of that age in both labs.
+        let ages = [off.age, on.age];
+        let is_old = matches!(step, Step::Traffic(used, _) if used == slot)
+            && ages.iter().all(|age| *age > STREAM_AGE + start.elapsed().as_secs() as u32)
+            && [off, on].iter().any(|entry| entry.timeout.is_multiple_of(200) || entry.timeout % 200 == 199);
+        let is_comparable = !off.is_replied || is_old || ages.iter().all(|age| *age < STREAM_AGE - 1);
+        !is_comparable || is_same && off.is_assured == on.is_assured
+    };
+    let mut differences = Vec::new();
+    for node in 0..2 {
+        let [off, on] = players.each_ref().map(|player| entries(player, node));
+        for slot in 0..players[0].connections.len() {
+            let [off, on] = [&off, &on].map(|all| all.iter().filter(|it| it.0 == slot).collect::<Vec<_>>());
+            let is_same = off.len() == on.len()
+                && off
+                    .iter()
+                    .zip(&on)
+                    .all(|(off, on)| off.1 == on.1 && have_same_timeout(slot, &off.2, &on.2));
+            let [off, on] = [off, on].map(|all| {
+                all.iter().map(|it| format!("{} {} s", it.1, it.2.timeout)).collect::<Vec<_>>().join("; ")
+            });
+            differences.extend(
+                (!is_same)
+                    .then(|| format!("slot {slot} in n{}'s conntrack\n  off: {off}\n  on:  {on}", node + 1)),
+            );
+        }
+    }
+    differences
+}
+
+/// Returns the records of a slot, the oldest first, each as a description and its bytes.
+fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
+    let describe = |flow: &Value| {
+        let [source, destination] =
+            ["source", "destination"].map(|end| json!([flow[end]["kind"], flow[end]["pod"]]));
+        let is_open = flow["end"].is_null() && flow["verdict"] != "denied";
+        let text = json!([flow["protocol"], source, destination, flow["verdict"], flow["path"], is_open]);
+        (text, ["bytes_sent", "bytes_received"].map(|field| flow[field].as_u64()))
+    };
+    let has_port = |flow: &&Value| flow["destination"]["port"] == port || flow["source"]["port"] == port;
+    flows.iter().filter(has_port).map(describe).collect()
+}
+
+/// Returns the differences in the flow log.
+pub(super) fn flow_log(players: &[Player; 2]) -> Vec<String> {
+    let flows = players.each_ref().map(|player| player.cluster.flows());
+    let of_slot = |slot: usize| {
+        let [off, on] = flows.each_ref().map(|flows| records(flows, FIRST_PORT + slot as u16));
+        let is_same = off.len() == on.len()
+            && off.iter().zip(&on).all(|(off, on)| {
+                let mut bytes = off.1.into_iter().zip(on.1);
+                off.0 == on.0
+                    && bytes.all(|(one, other)| one == other || off.0[0] == "tcp" && are_close(one, other))
+            });
+        let [off, on] = [off, on]
+            .map(|all| all.iter().map(|it| format!("\n    {} {:?}", it.0, it.1)).collect::<String>());
+        (!is_same).then(|| format!("slot {slot} in the flow log\n  off:{off}\n  on:{on}"))
+    };
+    (0..players[0].connections.len()).filter_map(of_slot).collect()
+}
+
+/// TCP's byte counts include headers. The number of segments and acknowledgements depends on timing, also without the fast path.
+fn are_close(one: Option<u64>, other: Option<u64>) -> bool {
+    one.zip(other).is_some_and(|(one, other)| one.abs_diff(other) <= one / 10 + 20_000)
+}

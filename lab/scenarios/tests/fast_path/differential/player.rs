@@ -1,0 +1,63 @@
+//! Plays the steps of a script on one lab.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use super::cluster::Cluster;
+use super::connection::Connection;
+use super::script::{Change, Script, Slot, Step, Target};
+
+pub(super) struct Player {
+    slots: Vec<Slot>,
+    pub(super) connections: Vec<Connection>,
+    pub(super) cluster: Cluster,
+    pub(super) is_denied: bool,
+}
+
+impl Player {
+    pub(super) fn new(script: &Script, fast_path: &str) -> Player {
+        let cluster = Cluster::up(script.options, fast_path);
+        let connect = |(number, slot): (usize, &Slot)| {
+            let (client, target) = cluster.ends(number, *slot);
+            let mut connection = Connection::new(*slot, client, target);
+            if slot.target == Target::Outside {
+                connection.listen(&cluster.outside);
+            }
+            cluster.backends.iter().for_each(|backend| connection.listen(&backend.host));
+            connection
+        };
+        let connections = script.slots.iter().enumerate().map(connect).collect();
+        Player { slots: script.slots.clone(), connections, cluster, is_denied: false }
+    }
+
+    pub(super) fn play(&mut self, step: Step) {
+        match step {
+            Step::Traffic(slot, traffic) => self.connections[slot].play(traffic, self.is_denied),
+            Step::Change(change) => self.change(change),
+            Step::Idle { ms } => sleep(Duration::from_millis(ms)),
+        }
+    }
+
+    fn change(&mut self, change: Change) {
+        match change {
+            Change::Select(backend) => self.cluster.select(backend),
+            Change::Replace(backend) => {
+                let old = self.cluster.backends[backend].host.name.clone();
+                self.cluster.replace(backend);
+                for connection in &mut self.connections {
+                    connection.remove(&old);
+                    connection.listen(&self.cluster.backends[backend].host);
+                }
+            }
+            Change::Deny(denies) => {
+                self.cluster.deny(denies);
+                self.is_denied = denies;
+                self.connections.iter_mut().for_each(Connection::settle);
+            }
+            Change::Path(path) => self.cluster.prefer(path),
+            Change::Narrow(narrows) => self.cluster.narrow(narrows),
+            Change::Offloads(is_on) => self.cluster.set_offloads(is_on),
+            Change::Forget { node, slot } => self.cluster.forget(node, slot, self.slots[slot]),
+        }
+    }
+}

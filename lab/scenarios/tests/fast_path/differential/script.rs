@@ -1,0 +1,254 @@
+//! The traffic and the changes that a seed generates.
+
+use tartan_model::Family;
+use tartan_scenarios::Chance;
+
+use super::stray::Stray;
+use crate::testbed::{BRIDGED_CANAL, CALICO, CANAL};
+
+/// The pods' MTU, and the underlay's while it is narrow.
+pub(super) const MTU: usize = 1400;
+pub(super) const NARROW_MTU: usize = 1350;
+/// The first two backends are on `n2`, and the last one is on `n1`, with the client.
+pub(super) const BACKENDS: usize = 3;
+
+const SLOTS: usize = 6;
+const EPISODES: usize = 36;
+/// Longer than the lease of a cache entry.
+const IDLE_MS: u64 = 1100;
+const MAX_IDLE_STEPS: usize = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    Client,
+    Server,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    /// From the client pod to a backend's own address.
+    Backend(usize),
+    /// From the client pod to a Service.
+    Service,
+    /// From the client pod to the outside host, with masquerading.
+    Outside,
+    /// From the outside host to the Service's port on `n1`.
+    NodePort,
+}
+
+/// A pair of ports. All its connections reuse them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Slot {
+    pub(super) is_tcp: bool,
+    pub(super) family: Family,
+    pub(super) target: Target,
+}
+
+/// What applications do on one slot. Only `Exchange` opens a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    /// Requests and responses, in turns.
+    Exchange {
+        count: usize,
+        size: usize,
+    },
+    /// Messages without responses.
+    Send {
+        from: End,
+        count: usize,
+        size: usize,
+    },
+    /// Datagrams that the kernel splits (`UDP_SEGMENT`), with a short last segment.
+    Segmented {
+        count: usize,
+        segment: usize,
+    },
+    /// A segment whose sequence and acknowledgement numbers are far ahead of the window, or far behind it.
+    Stray {
+        from: End,
+        kind: Stray,
+        is_ahead: bool,
+    },
+    Shutdown(End),
+    Reset(End),
+}
+
+/// What happens to the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    /// Gives the Service another backend.
+    Select(usize),
+    /// Deletes a backend, and adds a new pod at its addresses.
+    Replace(usize),
+    /// Makes the policy deny all slots, or allow them again.
+    Deny(bool),
+    /// Makes the nodes prefer a path.
+    Path(&'static str),
+    /// Lowers the MTU between the nodes, or restores it.
+    Narrow(bool),
+    Offloads(bool),
+    /// Runs `conntrack -D` for one slot.
+    Forget {
+        node: usize,
+        slot: usize,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Traffic(usize, Traffic),
+    Change(Change),
+    Idle { ms: u64 },
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Script {
+    pub(super) options: &'static str,
+    pub(super) slots: Vec<Slot>,
+    pub(super) steps: Vec<Step>,
+}
+
+impl Script {
+    pub(super) fn generate(seed: u64) -> Script {
+        let options = [CANAL, BRIDGED_CANAL, CANAL, CALICO][(seed % 4) as usize];
+        let script = Script { options, slots: Vec::new(), steps: Vec::new() };
+        let mut generator = Generator { chance: Chance::new(seed), script, path: "vxlan" };
+        (0..SLOTS).for_each(|number| generator.add_slot(number % 3 != 2));
+        (0..EPISODES).for_each(|_| generator.add_episode());
+        generator.script
+    }
+}
+
+struct Generator {
+    chance: Chance,
+    script: Script,
+    path: &'static str,
+}
+
+impl Generator {
+    fn below(&mut self, limit: usize) -> usize {
+        self.chance.below(limit as u64) as usize
+    }
+
+    fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    fn add_slot(&mut self, is_tcp: bool) {
+        let backend = Target::Backend(self.below(BACKENDS));
+        let target = self.one_of(&[
+            backend,
+            backend,
+            Target::Service,
+            Target::Service,
+            Target::Outside,
+            Target::NodePort,
+        ]);
+        let has_ipv6 = matches!(target, Target::Backend(_) | Target::Service);
+        let family = if has_ipv6 { self.one_of(&Family::ALL) } else { Family::Ipv4 };
+        self.script.slots.push(Slot { is_tcp, family, target });
+    }
+
+    fn traffic(&mut self, slot: usize, traffic: Traffic) {
+        self.script.steps.push(Step::Traffic(slot, traffic));
+    }
+
+    fn change(&mut self, change: Change) {
+        self.script.steps.push(Step::Change(change));
+    }
+
+    /// Returns the size of a message that just fills a packet.
+    fn full_size(&self, slot: usize) -> usize {
+        let Slot { is_tcp, family, .. } = self.script.slots[slot];
+        MTU - if family == Family::Ipv4 { 20 } else { 40 } - if is_tcp { 32 } else { 8 }
+    }
+
+    fn size(&mut self, slot: usize) -> usize {
+        let full = self.full_size(slot);
+        self.one_of(&[1, 100, 100, full - 1, full, full + 1, 3 * full])
+    }
+
+    fn exchange(&mut self, slot: usize) {
+        let (count, size) = (self.one_of(&[2, 20, 20, 40]), self.size(slot));
+        self.traffic(slot, Traffic::Exchange { count, size });
+    }
+
+    fn send(&mut self, slot: usize, from: End) {
+        let (count, size) = if self.script.slots[slot].is_tcp {
+            (self.one_of(&[1, 30]), self.one_of(&[100, 60_000]))
+        } else {
+            (20, self.size(slot))
+        };
+        self.traffic(slot, Traffic::Send { from, count, size });
+    }
+
+    fn maybe_idle(&mut self) {
+        let so_far = self.script.steps.iter().filter(|step| matches!(step, Step::Idle { .. })).count();
+        if self.below(8) == 0 && so_far < MAX_IDLE_STEPS {
+            self.script.steps.push(Step::Idle { ms: IDLE_MS });
+        }
+    }
+
+    /// Adds steps after which no packet awaits a retransmission, because its time would differ between two labs.
+    fn add_episode(&mut self) {
+        let slot = self.below(SLOTS);
+        let (one, other) = self.one_of(&[(End::Client, End::Server), (End::Server, End::Client)]);
+        let is_tcp = self.script.slots[slot].is_tcp;
+        if is_tcp || self.below(3) > 0 {
+            self.exchange(slot);
+        }
+        self.maybe_idle();
+        match (self.below(10), is_tcp) {
+            (0..3, _) => self.add_change(slot),
+            (3, _) | (4..7, false) => self.send(slot, one),
+            (4 | 5, true) => {
+                let kind = self.one_of(&[Stray::Reset, Stray::Reset, Stray::Fin, Stray::Data]);
+                let is_ahead = self.below(2) == 0;
+                self.traffic(slot, Traffic::Stray { from: one, kind, is_ahead });
+            }
+            (6 | 7, true) => self.traffic(slot, Traffic::Reset(one)),
+            (_, true) => {
+                self.traffic(slot, Traffic::Shutdown(one));
+                if self.below(2) == 0 {
+                    self.send(slot, other);
+                }
+                let last =
+                    self.one_of(&[Traffic::Shutdown(other), Traffic::Shutdown(other), Traffic::Reset(other)]);
+                self.traffic(slot, last);
+            }
+            (_, false) => {
+                let narrows = self.script.options != CALICO && self.path == "vxlan" && self.below(2) == 0;
+                let segment = self.full_size(slot) - self.one_of(&[0, 0, 500]);
+                self.script.steps.extend(narrows.then_some(Step::Change(Change::Narrow(true))));
+                self.traffic(slot, Traffic::Segmented { count: 10, segment });
+                self.script.steps.extend(narrows.then_some(Step::Change(Change::Narrow(false))));
+            }
+        }
+    }
+
+    fn add_change(&mut self, slot: usize) {
+        let (backend, node, is_on) = (self.below(BACKENDS), self.below(2), self.below(2) == 0);
+        match self.below(9) {
+            0 | 1 => self.change(Change::Select(backend)),
+            2 => self.change(Change::Replace(backend)),
+            3 => {
+                self.change(Change::Deny(true));
+                self.traffic(slot, Traffic::Send { from: End::Client, count: 1, size: 100 });
+                self.change(Change::Deny(false));
+            }
+            4 if self.script.options != CALICO => {
+                self.path = self.one_of(&["vxlan", "vxlan", "sleeve", "direct"]);
+                self.change(Change::Path(self.path));
+            }
+            4 | 5 => self.change(Change::Offloads(is_on)),
+            6 => {
+                // kube-proxy replaces the backend of a UDP flow in this order.
+                self.change(Change::Select(backend));
+                self.exchange(slot);
+                self.change(Change::Forget { node: 0, slot });
+            }
+            _ => self.change(Change::Forget { node, slot }),
+        }
+        self.exchange(slot);
+    }
+}

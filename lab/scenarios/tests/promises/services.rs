@@ -1,0 +1,67 @@
+//! Services by rules like kube-proxy's, on all nodes.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use tartan_scenarios::{Lab, SECRET, inside};
+
+use crate::packets::Pod;
+use crate::plan::NODES;
+
+const PORT: u16 = 6053;
+const ANSWER: Duration = Duration::from_millis(120);
+
+/// A ClusterIP in each family, which leads to all ports of one pod.
+pub(crate) struct Service {
+    pub(crate) addresses: Vec<IpAddr>,
+}
+
+impl Service {
+    /// As with kube-proxy, a node's own connections are masqueraded, and those of pods are not.
+    pub(crate) fn add(lab: &Lab, number: u8, pod: &Pod) -> Service {
+        let mut addresses = Vec::new();
+        for target in &pod.addresses {
+            let (family, address) = if target.is_ipv4() {
+                ("ip", format!("10.96.0.{number}"))
+            } else {
+                ("ip6", format!("fd00:10:96::{number}"))
+            };
+            let table = format!(
+                "table {family} service{number} {{
+                    chain pods {{ type nat hook prerouting priority -100; {family} daddr {address} dnat to {target}; }}
+                    chain node {{ type nat hook output priority -100; {family} daddr {address} meta mark set 0x4000 dnat to {target}; }}
+                    chain source {{ type nat hook postrouting priority 99; meta mark 0x4000 meta mark set 0 masquerade fully-random; }}
+                }}"
+            );
+            for node in NODES {
+                // A node's own packet needs a route before its destination is translated.
+                lab.on_node(node, &["ip", "route", "add", &address, "dev", "eth0"]);
+                lab.on_node(node, &["nft", &table]);
+            }
+            addresses.push(address.parse().unwrap());
+        }
+        Service { addresses }
+    }
+
+    /// Has each node ask the pod behind the Service, which answers with the secret. Returns the calls without an answer.
+    pub(crate) fn unanswered(&self, lab: &Lab, pod: &Pod) -> Vec<String> {
+        let (server, mut calls) = (pod.listen(PORT), Vec::new());
+        for (node, address) in NODES.iter().flat_map(|node| self.addresses.iter().map(move |it| (node, *it)))
+        {
+            let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+            let socket = inside(&lab.netns(node), || UdpSocket::bind(any)).unwrap();
+            socket.set_nonblocking(true).unwrap();
+            // A failed send counts as a call without an answer.
+            let _ = socket.send_to(SECRET, SocketAddr::new(address, PORT));
+            calls.push((format!("{node} to {address}"), socket));
+        }
+        std::thread::sleep(ANSWER);
+        server.echo();
+        std::thread::sleep(ANSWER);
+        calls
+            .into_iter()
+            .filter(|(_, socket)| socket.recv(&mut [0; 64]).is_err())
+            .map(|(call, _)| call)
+            .collect()
+    }
+}

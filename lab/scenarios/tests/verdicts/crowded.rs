@@ -1,0 +1,71 @@
+//! How long a new pod waits while a deleted pod's entries are removed from a large conntrack table.
+
+use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tartan_scenarios::{Container, Lab, figures, inside};
+
+use crate::add_pods;
+
+const ENTRIES: usize = 100_000;
+const ROUNDS: usize = 20;
+const MAX_DELAY_MS: f64 = 50.0;
+/// Longer than any sweep.
+const REST: Duration = Duration::from_millis(1500);
+
+/// Creates conntrack entries with datagrams from a pod.
+fn fill(netns: &Path, to: IpAddr, count: usize) {
+    for first in (0..count).step_by(10_000) {
+        let socket =
+            inside(netns, || UdpSocket::bind(("0.0.0.0", 20_000 + (first / 10_000) as u16))).unwrap();
+        (0..10_000.min(count - first))
+            .for_each(|number| drop(socket.send_to(b"", (to, 10_000 + number as u16))));
+    }
+}
+
+fn timed_add(container: &Container, addresses: &[IpAddr]) -> (Vec<IpAddr>, Duration) {
+    let start = Instant::now();
+    (container.add_as("pod", addresses), start.elapsed())
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn deleting_a_pod_barely_delays_the_next_one() {
+    let lab = Lab::up("t-crowded", &["--preset", "canal", "--nodes", "1", "--pods", "0"]);
+    add_pods(&lab, &["client@n1", "server@n1"]);
+    lab.on_node("n1", &["sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=3600"]);
+    let server = lab.addresses("default/server")[0];
+    let count = || lab.on_node("n1", &["conntrack", "-C"]).trim().parse::<usize>().unwrap();
+    // Adds a pod that has entries, and returns the times of its ADD and of the one directly after its DEL.
+    let round = |own_entries: usize, reuses: bool| {
+        let [old, new] = [1, 2].map(|number| Container::make(&lab, "n1", number));
+        let (addresses, at_rest) = timed_add(&old, &[]);
+        fill(&old.netns(), server, own_entries);
+        std::thread::sleep(REST);
+        assert!(count() >= ENTRIES);
+        old.del();
+        let (_, after_deletion) = timed_add(&new, if reuses { &addresses } else { &[] });
+        new.del();
+        std::thread::sleep(REST);
+        (at_rest, after_deletion)
+    };
+    let mut delays = Vec::new();
+    let mut measure = |what: &str, rounds: usize, own_entries: usize, reuses: bool| {
+        let (mut at_rest, mut after): (Vec<_>, Vec<_>) =
+            (0..rounds).map(|_| round(own_entries, reuses)).unzip();
+        let usual = figures::quantile(&mut at_rest, 0.5);
+        let [median, longest] = [0.5, 1.0].map(|share| figures::quantile(&mut after, share) - usual);
+        figures::row(
+            what,
+            &format!("{median:.1} ms more than {usual:.1} ms; at most {longest:.1} ms"),
+            "50 ms",
+        );
+        delays.push(longest);
+    };
+    measure("ADD after deleting a pod that has all entries", ROUNDS / 4, ENTRIES, false);
+    fill(&lab.netns("default_client"), server, ENTRIES);
+    measure("ADD after deleting a pod that has 100 of them", ROUNDS, 100, false);
+    measure("ADD at that pod's address", ROUNDS, 100, true);
+    assert!(delays.iter().all(|delay| *delay <= MAX_DELAY_MS), "{delays:?}");
+}

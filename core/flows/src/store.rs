@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tartan_api::flows::{ConnectionKey, Description, FlowQuery};
 use tartan_dataplane::TrackedConnection;
 use tartan_dataplane::policy::Epoch;
+use tartan_model::ProtocolNumber;
 
 use crate::descriptions::{Described, Descriptions};
 use crate::entry::{Entry, key_of};
@@ -129,17 +130,24 @@ impl FlowStore {
         now_us: u64,
     ) {
         let described = self.share(description);
-        let position =
-            self.denied_index.get(&(protocol, ends)).and_then(|at| at.checked_sub(self.denied.evicted));
-        if let Some(entry) = position.and_then(|position| self.denied.entries.get_mut(position))
-            && entry.described.ends == described.ends
-            && entry.connection.end_us.is_some_and(|end| now_us < end + MAX_DENIAL_GAP_US)
-        {
-            let Entry { connection, denied_in, .. } = Arc::make_mut(entry);
-            *denied_in = Some(epoch);
-            connection.end_us = Some(now_us);
-            connection.bytes.iter_mut().flatten().zip(bytes).for_each(|(sum, more)| *sum += more);
-            return;
+        // Which end is the client is inferred from the policies, which may have changed since the packet was denied.
+        let swapped = (ProtocolNumber(protocol) == ProtocolNumber::TCP).then(|| {
+            let ([client, server], [sent, received], [one, other]) = (ends, bytes, &described.ends);
+            ([server, client], [received, sent], [other, one])
+        });
+        for (ends, bytes, parties) in [(ends, bytes, described.ends.each_ref())].into_iter().chain(swapped) {
+            let position =
+                self.denied_index.get(&(protocol, ends)).and_then(|at| at.checked_sub(self.denied.evicted));
+            if let Some(entry) = position.and_then(|position| self.denied.entries.get_mut(position))
+                && entry.described.ends.each_ref() == parties
+                && entry.connection.end_us.is_some_and(|end| now_us < end + MAX_DENIAL_GAP_US)
+            {
+                let Entry { connection, denied_in, .. } = Arc::make_mut(entry);
+                *denied_in = Some(epoch);
+                connection.end_us = Some(now_us);
+                connection.bytes.iter_mut().flatten().zip(bytes).for_each(|(sum, more)| *sum += more);
+                return;
+            }
         }
         let position = self.denied.evicted + self.denied.entries.len();
         let connection = TrackedConnection {

@@ -141,6 +141,13 @@ always_inline __u64 identify(const struct nf_conn *connection)
 	return start ? start ^ (__u64)be16(connection->tuplehash[0].tuple.src.u.all) << 48 : 0;
 }
 
+// Returns a value that tells an entry from a later one with the same tuples. The kernel reuses the memory of a deleted entry at
+// once, so its address serves only if it has no timestamp.
+always_inline __u64 identity_of(const struct nf_conn *connection)
+{
+	return identify(connection) ?: (__u64)connection;
+}
+
 // Returns true if conntrack must see every packet of the connection, because of a helper or a timeout policy.
 always_inline int needs_every_packet(const struct nf_conn *connection)
 {

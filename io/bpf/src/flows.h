@@ -52,7 +52,7 @@ struct sender {
 struct action {
 	struct tuple tuple; // after NAT
 	__u32 first_learned, last_learned; // times of datagrams into a pod in ns, until the flow has paused; otherwise 0
-	__u64 tracked_by; // the address of the conntrack entry
+	__u64 tracked_by; // identifies the conntrack entry
 	__u64 connection; // the key in `connection_bytes`, or 0
 	struct macs macs;
 	__u32 link, uplink;
@@ -233,7 +233,7 @@ struct observation {
 	__u16 number;
 	__u8 progress;
 	__u8 origin; // the `link_kind` of the link on which the packet arrived
-	__u8 is_to_tunnel;
+	__u8 may_encapsulate;
 	__u32 slot;
 	__u32 size; // of the packet at its first egress
 	struct flow flow;

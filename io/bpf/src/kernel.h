@@ -189,7 +189,7 @@ struct ipv6hdr {
 };
 
 enum { ETH_P_IP = 0x0800, ETH_P_ARP = 0x0806, ETH_P_IPV6 = 0x86dd };
-enum { TCP = 6, UDP = 17, ICMP = 1, ICMPV6 = 58 };
+enum { TCP = 6, UDP = 17, ICMP = 1, IPV6_FRAGMENT = 44, ICMPV6 = 58 };
 
 // Kernel functions (Documentation/bpf/kfuncs.rst).
 extern int bpf_dynptr_from_skb(struct __sk_buff *skb, __u64 flags, struct bpf_dynptr *packet)

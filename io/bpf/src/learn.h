@@ -129,7 +129,7 @@ noinline void record(struct __sk_buff *skb, struct observation *observation, con
 	store(observation->slot, flow);
 	observation->progress = LEARNED;
 	// Encapsulating in BPF would skip a qdisc on the VXLAN device.
-	observation->is_to_tunnel = kind == TUNNEL_LINK && settings.encapsulates && !has_qdisc(skb);
+	observation->may_encapsulate = kind == TUNNEL_LINK && settings.encapsulates && !has_qdisc(skb);
 	if (kind == TUNNEL_LINK)
 		skb->tc_index = observation->number;
 }
@@ -147,7 +147,7 @@ noinline int check_connection(struct __sk_buff *skb, struct flow *flow, const st
 			   (is_reply ? info == IP_CT_ESTABLISHED_REPLY : info <= IP_CT_NEW) && !needs_every_packet(connection);
 	if (is_cacheable && packet->signature.tuple.protocol == TCP)
 		is_cacheable = is_established(connection) && adopt(connection, is_reply, packet);
-	flow->action.tracked_by = attached & ~(unsigned long)NFCT_INFOMASK;
+	flow->action.tracked_by = identity_of(connection);
 	flow->action.connection = settings.counts_bytes ? identify(connection) : 0;
 	flow->action.is_reply = is_reply;
 	bpf_ct_release(connection);
@@ -205,7 +205,7 @@ noinline void forget(struct observation *observation)
 	observation->progress = FINISHED;
 }
 
-// Adds the outer headers that the VXLAN device wrote to the entry. If the packet was encrypted or fragmented, or if the underlay
+// Adds the outer headers that the VXLAN device wrote to the entry. If the packet was encrypted, or if the underlay
 // is IPv6, the flow's packets keep going through the device. IPv6 requires a UDP checksum, which BPF cannot request per segment.
 noinline void learn_encapsulation(struct __sk_buff *skb, struct observation *observation)
 {
@@ -251,7 +251,10 @@ always_inline void at_egress(struct __sk_buff *skb, const enum link_kind kind)
 		return;
 	int is_observed = number == observation->number && observation->progress != FINISHED;
 	if (is_observed && observation->progress == LEARNED) {
-		if (kind == UPLINK && observation->is_to_tunnel)
+		// A tunnel that fragments also lowers the MTU of the packet's route, which only the kernel's path reports to the pod.
+		if (kind == UPLINK && is_fragment(skb))
+			forget(observation);
+		else if (kind == UPLINK && observation->may_encapsulate)
 			learn_encapsulation(skb, observation);
 		else if (kind != UPLINK && skb->ifindex != observation->flow.action.link)
 			forget(observation); // a bridge floods the frame to several ports

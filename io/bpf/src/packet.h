@@ -101,6 +101,16 @@ always_inline int is_vxlan(const struct vxlan_headers *headers)
 	return is_whole_ipv4(&headers->ip) && headers->ip.protocol == UDP && headers->flags == VXLAN_FLAGS;
 }
 
+always_inline int is_fragment(struct __sk_buff *skb)
+{
+	const struct ethhdr *eth = linear(skb, ETH_SIZE + IPV4_SIZE);
+	if (!eth)
+		return 0;
+	if (eth->h_proto == be16(ETH_P_IPV6))
+		return ((const struct ipv6hdr *)(eth + 1))->nexthdr == IPV6_FRAGMENT;
+	return eth->h_proto == be16(ETH_P_IP) && !is_whole_ipv4((const struct iphdr *)(eth + 1));
+}
+
 // Returns the outer headers if the frame is VXLAN over IPv4.
 always_inline const struct vxlan_headers *vxlan_headers_of(struct __sk_buff *skb)
 {

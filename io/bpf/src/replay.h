@@ -11,7 +11,7 @@
 enum { PAUSE_NS = 100000, MAX_WAIT_NS = 10000000 };
 
 // Returns true if a flow still has the conntrack entry that its action was learned from, and conntrack need not see the packet.
-// The kernel reuses the memory of a deleted entry at once, so the direction and the NAT are compared, too.
+// The direction and the NAT are compared, too, for an entry without a timestamp.
 noinline int is_still_tracked(struct __sk_buff *skb, const struct packet *packet, const struct action *action)
 {
 	struct tuple tuples[2], answer;
@@ -21,7 +21,7 @@ noinline int is_still_tracked(struct __sk_buff *skb, const struct packet *packet
 		return 0;
 	read_tuples(connection, &packet->signature.tuple, tuples);
 	reverse(&action->tuple, &answer);
-	int is_valid = (__u64)connection == action->tracked_by && is_reply == action->is_reply &&
+	int is_valid = identity_of(connection) == action->tracked_by && is_reply == action->is_reply &&
 		       (is_reply ? are_equal(&tuples[0], &answer) : are_equal(&tuples[1], &answer));
 	if (is_valid && answer.protocol == TCP) {
 		struct sequences *known = bpf_map_lookup_elem(&sequences_v1, &tuples[0]);

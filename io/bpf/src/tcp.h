@@ -31,6 +31,7 @@ struct side {
 
 struct sequences {
 	struct side sides[2]; // the client and the server
+	__u64 entry; // identifies the conntrack entry
 	__u32 reset; // the real sequence number of a reset that is passing conntrack
 	__u32 requested; // the time of the last request to relax the entry, in ticks
 	__u32 has_windows; // 0 if conntrack missed the handshake, and so the window scales
@@ -161,8 +162,8 @@ noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
 	struct sequences *known = sequences_of(connection, packet, &key);
 	__u8 state = connection->proto.tcp.state;
 	int passes = 1;
-	if (known && state < TCP_CONNTRACK_ESTABLISHED) {
-		// The record is of an earlier connection with the same ports.
+	if (known && (state < TCP_CONNTRACK_ESTABLISHED || known->entry != identity_of(connection))) {
+		// The record is of an earlier connection or entry with the same ports.
 		bpf_map_delete_elem(&sequences_v1, &key);
 	} else if (known && state < TCP_CONNTRACK_TIME_WAIT) {
 		int is_inside = follow(known, is_reply, packet);
@@ -178,7 +179,8 @@ noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
 	return passes;
 }
 
-// Handles a TCP segment after conntrack has seen it. `mark` is its `tc_index`. Returns true if its entry is relaxed.
+// Handles a TCP segment after conntrack has seen it. `mark` is its `tc_index`. Returns true if its entry is relaxed, also in
+// only one direction, as it is after a new connection has taken over a relaxed entry.
 noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, __u32 mark)
 {
 	struct tuple key;
@@ -196,8 +198,9 @@ noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, 
 		bpf_ct_change_timeout(connection, settings.established_ms);
 	else if (known && connection->proto.tcp.state == TCP_CONNTRACK_CLOSE_WAIT)
 		bpf_ct_change_timeout(connection, settings.close_wait_ms);
+	int was_relaxed = (connection->proto.tcp.seen[0].flags ^ connection->proto.tcp.seen[1].flags) & IP_CT_TCP_FLAG_BE_LIBERAL;
 	bpf_ct_release(connection);
-	return known != NULL;
+	return known || was_relaxed;
 }
 
 // Starts to follow a connection from one of its segments, and asks the agent to relax the entry. Returns true once it has.
@@ -216,6 +219,7 @@ noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struc
 			     tcp->seen[0].td_maxwin, tcp->seen[0].td_scale },
 			   { is_reply ? segment->end : segment->ack, is_reply ? segment->ack : segment->sequence,
 			     tcp->seen[1].td_maxwin, tcp->seen[1].td_scale } },
+		.entry = identity_of(connection),
 		.requested = now,
 		.has_windows = !relaxed || tcp->seen[0].flags & IP_CT_TCP_FLAG_WINDOW_SCALE,
 	};

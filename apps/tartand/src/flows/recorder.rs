@@ -23,6 +23,8 @@ use crate::state::unix_micros;
 const READ_INTERVAL: Duration = Duration::from_millis(10);
 /// The time after which one step evaluates no more policies and reads no more ended connections.
 const STEP_TIME: Duration = Duration::from_millis(1);
+/// This many new connections are described in each step, even if the agent has lost its time to other processes.
+const MIN_DESCRIBED_PER_STEP: usize = 16;
 /// Maximum number of new connections in one step. It exceeds what the socket's buffer holds.
 const MAX_STARTED_PER_STEP: usize = 8_192;
 /// Minimum time between two searches for the counters of connections whose events were lost.
@@ -126,7 +128,7 @@ impl Recorder {
             let (key, now_us) = (key_of(&connection), unix_micros());
             if has_logged_end(&self.ranges, [key.client, key.server.ip()])
                 && !store.begin(&key, now_us)
-                && Instant::now() < deadline
+                && (count < MIN_DESCRIBED_PER_STEP || Instant::now() < deadline)
             {
                 store.describe(key, query::describe_connection(world, &key), [self.drained_us, now_us]);
             }

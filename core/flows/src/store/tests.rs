@@ -53,7 +53,11 @@ fn old_connections_become_sums_and_do_not_displace_denials() {
     let mut store = store();
     let ends = connection(39_999, 22, 0).original;
     store.deny(6, ends, [60, 0], denial("a", "web"), Epoch::of(0), SECOND);
-    store.deny(6, ends, [60, 0], denial("a", "web"), Epoch::of(0), 2 * SECOND);
+    // After a change of the policies, a packet of the same connection can seem to be a reply.
+    let mut swapped = denial("a", "web");
+    swapped.parties.reverse();
+    swapped.since.reverse();
+    store.deny(6, [ends[1], ends[0]], [0, 60], swapped, Epoch::of(1), 2 * SECOND);
     let count = MAX_FINISHED as u64 + 1000;
     store.describe(key_of(&connection(0, 80, 0)), Some(description("a", "web")), [0, count * SECOND]);
     (0..count).for_each(|number| store.finish(connection(40_000, 80, number * SECOND), |_| None));

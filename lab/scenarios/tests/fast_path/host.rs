@@ -96,13 +96,9 @@ impl Host {
         self.run(&format!("cat /proc/sys/net/{name}")).trim().into()
     }
 
-    /// Reads a file of the namespace's `/proc/net`.
-    pub(crate) fn read_proc(&self, name: &str) -> String {
-        inside(&self.netns, || std::fs::read_to_string(format!("/proc/thread-self/net/{name}"))).unwrap()
-    }
-
     pub(crate) fn conntrack_entries(&self) -> Vec<Entry> {
-        self.read_proc("nf_conntrack").lines().filter_map(Entry::parse).collect()
+        let table = inside(&self.netns, || std::fs::read_to_string("/proc/thread-self/net/nf_conntrack"));
+        table.unwrap().lines().filter_map(Entry::parse).collect()
     }
 
     /// Returns a link as `ip` describes it, with its counters.

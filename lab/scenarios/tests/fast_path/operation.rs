@@ -92,7 +92,7 @@ fn limits_of_other_programs_deactivate_the_cache() {
         ("inet", format!("{inner}{}", forward("meta l4proto vmap { udp : jump inner }")), "chain inner"),
         ("ip", forward("ct bytes > 10000000 drop"), "bytes or packets"),
         ("ip", forward("ct original packets > 10000 drop"), "bytes or packets"),
-        ("inet", forward("numgen random mod 100 > 100 drop"), "samples packets"),
+        ("inet", forward("numgen random mod 100 > 98 counter"), "samples packets"),
         // These limits do not apply to forwarded packets.
         ("inet", format!("{inner}{}", forward("ct state vmap { established : accept }")), ""),
         (

@@ -90,7 +90,7 @@ pub(crate) fn assert_a_full_table_is_reported(bed: &Testbed) {
     let open: Vec<TcpStream> = inside(&bed.a.netns, || std::iter::from_fn(connect).take(900).collect());
     assert!(open.len() <= limit);
     assert!(condition(bed, &bed.n1, "ConntrackTableFull").unwrap().contains("nf_conntrack_max"));
-    assert_eq!(bed.lab.status("n1")["healthy"], false);
+    assert_eq!(bed.lab.status("n1")["state"], "degraded");
     assert!(bed.lab.verb("n1", &["explain", "p1", "p2:7000"]).stdout.contains("conntrack table"));
     let samples = metrics::samples(&metrics_socket);
     assert_eq!(samples["tartan_conntrack_capacity"], limit as f64);

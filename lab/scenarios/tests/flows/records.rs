@@ -257,19 +257,21 @@ fn a_pod_that_takes_over_an_address_is_not_blamed_for_earlier_connections() {
     }
     assert_eq!(clients(&["--pod", "second"]), json!(["second"]));
     lab.lab(&["pod", "rm", "filler0"]).ok();
-    // A new agent finds both connections in conntrack, and knows only the second pod.
+    // A new agent finds only the second connection, because the first one was deleted with its pod.
     let restart = |node| {
         lab.lab(&["fault", "add", "kill", node]).ok();
         lab.lab(&["fault", "clear"]).ok();
         wait_until_active(&lab, node);
     };
     restart("n1");
-    assert_eq!(clients(&["--node", "n1"]), json!([null, "second"]));
+    assert_eq!(clients(&["--node", "n1"]), json!(["second"]));
     assert_eq!(clients(&["--node", "n2"]), json!(["first", "second"]));
-    // The other node cannot know since when that pod has had the address. It knows the end of a connection to a second.
-    std::thread::sleep(Duration::from_secs(1));
+    wait_until("n2 has deleted it, too", TIMEOUT, || {
+        lab.on_node("n2", &["conntrack", "-L", "-p", "tcp", "--dport", "80"]).lines().count() == 1
+    });
+    // The other node knows since when that pod has had the address.
     restart("n2");
-    assert_eq!(clients(&["--node", "n2"]), json!([null, null]));
+    assert_eq!(clients(&["--node", "n2"]), json!(["second"]));
     ["n1", "n2"].into_iter().for_each(|node| flush_conntrack(&lab, node));
     assert_eq!(clients(&["--pod", "second"]), json!(["second"]));
 }

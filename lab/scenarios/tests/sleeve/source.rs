@@ -49,7 +49,7 @@ fn sources(lab: &Lab) -> Vec<IpAddr> {
 #[test]
 fn a_node_has_one_source_address_on_vxlan_the_sleeve_and_a_relay() {
     for preset in ["flannel", "canal"] {
-        let options = "--store gossip --nodes 3 --pods 1 --family dual --set paths=[vxlan,sleeve]";
+        let options = "--store gossip --nodes 3 --pods 1 --family dual --set paths=[vxlan,sleeve,relay]";
         let lab = lab(&format!("--preset {preset} {options}").split(' ').collect::<Vec<_>>());
         let rule = format!(
             "type nat hook postrouting priority 99; udp dport {MASQUERADED_PORT} masquerade fully-random"

@@ -58,8 +58,9 @@ fn node_of(backend: usize) -> &'static str {
 
 impl Cluster {
     pub(super) fn up(options: &str, fast_path: &str) -> Cluster {
-        let all =
-            format!("--nodes 2 --pods 0 --family dual --underlay dual {options} --set mtu={MTU} --set fastPath={fast_path}");
+        let all = format!(
+            "--nodes 2 --pods 0 --family dual --underlay dual {options} --set mtu={MTU} --set fastPath={fast_path}"
+        );
         let lab = Lab::beside(&format!("t-{fast_path}"), &all.split(' ').collect::<Vec<_>>());
         let host = |name: &str, addresses| Host { name: name.into(), netns: lab.netns(name), addresses };
         let nodes = ["n1", "n2"].map(|name| host(name, vec![Place::node(&lab, name).address]));

@@ -51,6 +51,8 @@ pub(super) struct Connection {
     listeners: Vec<(Host, Socket)>,
     client: Option<Open>,
     server: Option<Open>,
+    /// The sum of the received bytes once the latest messages have arrived.
+    expected: usize,
     /// By the name of the receiving host.
     pub(super) received: BTreeMap<String, Received>,
 }
@@ -103,21 +105,12 @@ impl Open {
             }
         }
     }
-
-    /// Returns true if the peer has acknowledged all that this end has sent.
-    fn is_acknowledged(&self) -> bool {
-        let own = format!(":{:04X}", self.socket.local_addr().unwrap().as_socket().unwrap().port());
-        let table = self.host.read_proc("tcp") + &self.host.read_proc("tcp6");
-        let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        // The columns are the local address, the state, and the lengths of both queues. 0A is LISTEN.
-        rows.all(|row| !row[1].ends_with(&own) || row[3] == "0A" || row[4].starts_with("00000000"))
-    }
 }
 
 impl Connection {
     pub(super) fn new(slot: Slot, client_host: &Host, target: SocketAddr) -> Connection {
         let (client_host, listeners, received) = (client_host.clone(), Vec::new(), BTreeMap::new());
-        Connection { slot, client_host, target, listeners, client: None, server: None, received }
+        Connection { slot, client_host, target, listeners, client: None, server: None, expected: 0, received }
     }
 
     pub(super) fn listen(&mut self, host: &Host) {
@@ -201,7 +194,9 @@ impl Connection {
         let expected = self.total() + count * size;
         let write = |number| {
             sleep(PAUSE);
-            self.write(from, &pattern(size, number))
+            let is_written = self.write(from, &pattern(size, number));
+            self.expected = if is_written { expected } else { 0 };
+            is_written
         };
         (0..count).all(write) && self.wait(timeout, |connection| connection.total() >= expected)
     }
@@ -223,15 +218,17 @@ impl Connection {
         }
     }
 
-    /// Waits until no TCP segment is on its way, and closes a connection that has ended.
+    /// Waits for the TCP segments that are on their way, acknowledges them, and closes a connection that has ended.
     pub(super) fn settle(&mut self) {
         if self.slot.is_tcp {
             self.wait(TIMEOUT, |connection| {
-                connection.ends().for_each(|end| end.socket.set_tcp_quickack(true).unwrap());
-                connection.ends().all(Open::is_acknowledged)
+                let count = |test: fn(&Open) -> bool| connection.ends().filter(|end| test(end)).count();
+                connection.total() >= connection.expected
+                    && count(|end| end.is_at_end) >= count(|end| end.is_shut_down)
             });
+            self.ends().for_each(|end| end.socket.set_tcp_quickack(true).unwrap());
         }
-        self.poll();
+        self.expected = self.total();
         if self.has_failed() || self.ends().filter(|end| end.is_shut_down).count() == 2 {
             [End::Client, End::Server].into_iter().for_each(|end| self.abort(end));
             sleep(SHORT_TIMEOUT / 10);

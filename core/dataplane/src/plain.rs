@@ -107,15 +107,15 @@ fn arriving() -> Vec<Rule> {
     inside.into_iter().chain(between_pods).collect()
 }
 
-/// Drops what the node would forward from the underlay with a pod's source address, and what it would send there from pod to pod.
-/// Here destinations are translated already (Services, host ports), and sources are not yet.
+/// Drops what the node would forward from the underlay with a pod's source address, and what it would send there to a pod, from a pod
+/// or from itself. Here destinations are translated already (Services, host ports), and sources are not yet.
 fn leaving() -> Vec<Rule> {
     let mut rules: Vec<Rule> = Vec::new();
+    let is_forwarded = Statement::Not(Field::Iif, [0; 4].as_slice().into());
     for family in &FAMILIES {
         let is_other = Statement::NotIn(family.pods, vec![family.source; 2]);
-        rules.push(vec![is(Field::Nfproto, family.number), is_other, Statement::Accept]);
+        rules.push(vec![is_forwarded.clone(), is(Field::Nfproto, family.number), is_other, Statement::Accept]);
     }
-    let is_forwarded = Statement::Not(Field::Iif, [0; 4].as_slice().into());
     rules.push(
         [is_forwarded].into_iter().chain(is_underlay(Field::Iifname)).chain([deny(Reason::Plain)]).collect(),
     );

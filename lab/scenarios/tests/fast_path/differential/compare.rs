@@ -21,7 +21,11 @@ pub(super) fn applications(players: &mut [Player; 2]) -> Vec<String> {
     players.iter_mut().flat_map(|player| &mut player.connections).for_each(|connection| connection.poll());
     let pairs = players[0].connections.iter().zip(&players[1].connections).enumerate();
     pairs
-        .filter(|(_, (off, on))| off.received != on.received)
+        .filter(|(_, (off, on))| {
+            let [off, on] = [off, on].map(|connection| format!("{:?}", connection.received));
+            // Accepted: a segment outside the window of a closed connection's entry reaches the pod, which resets it.
+            off != on && off.replace("TimedOut", "ConnectionReset") != on
+        })
         .map(|(slot, (off, on))| {
             format!("slot {slot} received\n  off: {:?}\n  on:  {:?}", off.received, on.received)
         })

@@ -77,7 +77,7 @@ impl Open {
     }
 
     fn fail(&mut self, error: &io::Error, received: &mut BTreeMap<String, Received>) {
-        received.entry(self.host.name.clone()).or_default().events.push(error.to_string());
+        received.entry(self.host.name.clone()).or_default().events.push(format!("{:?}", error.kind()));
         self.has_failed = true;
     }
 
@@ -229,9 +229,11 @@ impl Connection {
             self.ends().for_each(|end| end.socket.set_tcp_quickack(true).unwrap());
         }
         self.expected = self.total();
-        if self.has_failed() || self.ends().filter(|end| end.is_shut_down).count() == 2 {
+        if self.has_failed() {
             [End::Client, End::Server].into_iter().for_each(|end| self.abort(end));
             sleep(SHORT_TIMEOUT / 10);
+        } else if self.ends().filter(|end| end.is_shut_down).count() == 2 {
+            (self.client, self.server) = (None, None);
         }
     }
 
@@ -244,7 +246,10 @@ impl Connection {
         match traffic {
             Traffic::Exchange { count, size } => {
                 let mut turns = [End::Client, End::Server].into_iter().cycle().take(2 * count);
-                turns.all(|from| self.deliver(from, 1, size, TIMEOUT));
+                let is_stalled = !turns.all(|from| self.deliver(from, 1, size, TIMEOUT)) && !self.has_failed();
+                if let Some(client) = self.client.as_mut().filter(|_| is_stalled && self.slot.is_tcp) {
+                    client.fail(&ErrorKind::TimedOut.into(), &mut self.received);
+                }
             }
             Traffic::Send { from, count, size } => drop(self.deliver(from, count, size, timeout)),
             Traffic::Segmented { count, segment } => {

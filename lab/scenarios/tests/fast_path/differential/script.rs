@@ -189,13 +189,10 @@ impl Generator {
         }
     }
 
-    /// Returns true if conntrack may check only the client's sequence numbers: it has picked up a connection in the middle, and
-    /// has kept the entry for the next one, because the server reset it. Accepted: the fast path checks both ends then.
-    fn is_half_checked(&self, slot: usize) -> bool {
-        let is_deletion =
-            |step: &Step| matches!(step, Step::Change(Change::Forget { slot: it, .. }) if *it == slot);
-        let mut later = self.script.steps.iter().skip_while(|step| !is_deletion(step));
-        later.any(|step| *step == Step::Traffic(slot, Traffic::Reset(End::Server)))
+    /// Returns true if conntrack may have picked up the slot's connection in the middle. It then accepts a stray FIN or reset.
+    /// Accepted: the fast path may not.
+    fn is_unchecked(&self, slot: usize) -> bool {
+        self.script.steps.iter().any(|step| matches!(step, Step::Change(Change::Forget { slot: it, .. }) if *it == slot))
     }
 
     /// Adds steps after which no packet awaits a retransmission, because its time would differ between two labs.
@@ -213,8 +210,8 @@ impl Generator {
             (4 | 5, true) => {
                 let kind = self.one_of(&[Stray::Reset, Stray::Reset, Stray::Fin, Stray::Data]);
                 let is_ahead = self.below(2) == 0;
-                let from = if self.is_half_checked(slot) { End::Client } else { one };
-                self.traffic(slot, Traffic::Stray { from, kind, is_ahead });
+                let kind = if self.is_unchecked(slot) { Stray::Data } else { kind };
+                self.traffic(slot, Traffic::Stray { from: one, kind, is_ahead });
             }
             (6 | 7, true) => self.traffic(slot, Traffic::Reset(one)),
             (_, true) => {

@@ -114,7 +114,12 @@ fn leaving() -> Vec<Rule> {
     let is_forwarded = Statement::Not(Field::Iif, [0; 4].as_slice().into());
     for family in &FAMILIES {
         let is_other = Statement::NotIn(family.pods, vec![family.source; 2]);
-        rules.push(vec![is_forwarded.clone(), is(Field::Nfproto, family.number), is_other, Statement::Accept]);
+        rules.push(vec![
+            is_forwarded.clone(),
+            is(Field::Nfproto, family.number),
+            is_other,
+            Statement::Accept,
+        ]);
     }
     rules.push(
         [is_forwarded].into_iter().chain(is_underlay(Field::Iifname)).chain([deny(Reason::Plain)]).collect(),

@@ -115,6 +115,8 @@ pub struct NetworkChoice {
     /// The link that holds the node's own address in each block: the VXLAN device, else the bridge, else the loopback
     /// interface.
     pub address_link: Option<IfName>,
+    /// True if `lo` can hold the node's own addresses.
+    pub can_use_loopback: bool,
     /// The address families in which the sleeve's device holds the node's own addresses, too.
     pub sleeve_families: Vec<Family>,
     /// True if a packet may arrive through a tunnel while its reply takes another path.

@@ -214,6 +214,7 @@ fn network_choice(world: &World, network: &Network, own: &Node) -> NetworkChoice
         mac: Mac::of_node(&world.local.id()),
         address_link: address_link.or(world.local.marks_addresses().then_some(IfName::LOOPBACK)),
         underlay_addresses,
+        can_use_loopback: world.local.marks_addresses(),
         sleeve_families: sleeve_families(world, network),
         blocks: world.ipam.served_blocks(&network.name, &world.local.id()).collect(),
         single_addresses: world

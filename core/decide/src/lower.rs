@@ -180,12 +180,24 @@ fn lower_network(network: &NetworkChoice) -> Vec<Row> {
         }
         rows.extend(forwarding_link(device, &families));
     }
-    // Routes name the node's address as their preferred source. Masquerading ignores that, and takes an address of the outgoing
-    // link (net/netfilter/nf_nat_masquerade.c), so every tunnel holds the addresses.
+    // Routes name the node's first address as their preferred source. Masquerading ignores that, and takes any address of the
+    // outgoing link (net/netfilter/nf_nat_masquerade.c). Every tunnel therefore holds that address, and if possible no other.
+    let is_on_tunnel = network.segment.is_none() && !network.underlay_addresses.is_empty();
+    let elsewhere = if is_on_tunnel && network.can_use_loopback {
+        Some(&IfName::LOOPBACK)
+    } else {
+        network.address_link.as_ref()
+    };
     let ordinary = || network.blocks.iter().filter(|block| !tartan_ipam::is_small(block));
+    let mut has_source = BTreeSet::new();
     for address in ordinary().map(tartan_ipam::own_address).chain(network.single_addresses.iter().copied()) {
-        let sleeve = network.sleeve_families.contains(&Family::of(address)).then_some(&IfName::SLEEVE);
-        rows.extend(links.iter().chain(sleeve).map(|link| own_address(link, address)));
+        let family = Family::of(address);
+        if has_source.insert(family) {
+            let sleeve = network.sleeve_families.contains(&family).then_some(&IfName::SLEEVE);
+            rows.extend(links.iter().chain(sleeve).map(|link| own_address(link, address)));
+        } else {
+            rows.extend(elsewhere.map(|link| own_address(link, address)));
+        }
     }
     if network.restricts_vxlan_sources && !network.underlay_addresses.is_empty() {
         rows.push(element(TableFamily::Inet, ElementValue::Vxlan(network.port, network.vni)));

@@ -1,5 +1,6 @@
 //! The node's conntrack table: its settings, how full it is, and the entries that previous owners of addresses have left.
 
+mod owners;
 mod queue;
 mod sweeper;
 mod switches;

@@ -3,7 +3,7 @@
 //! A sweep reads the whole table, so a new pod waits for one only if its address may still have entries.
 //! docs/decisions/0038-flows-belong-to-pods.md explains the design.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::task::Poll;
@@ -11,8 +11,9 @@ use std::time::Instant;
 
 use tartan_decide::World;
 use tartan_kernel::Cutoff;
-use tartan_model::{Cidr, Endpoint};
+use tartan_model::{Attachment, Cidr, Endpoint};
 
+use super::owners::Owners;
 use super::queue::{Job, Outcome, SweepQueue};
 use super::watermarks::Watermarks;
 use crate::kernel::NodeKernel;
@@ -30,10 +31,15 @@ pub(crate) struct Sweeper {
     suspects: BTreeSet<IpAddr>,
     /// The addresses that the last sweep has emptied, also outside these blocks.
     emptied: BTreeSet<IpAddr>,
+    /// The addresses that new pods on bridges wait for, each with the time at which its pod was added.
+    awaited: BTreeMap<IpAddr, u64>,
+    owners: Owners,
     /// New pods whose node is not known to own their addresses yet.
     unverified: Vec<Arrival>,
     watermarks: Watermarks,
     has_caught_up: bool,
+    /// Pods from before this time were admitted by an earlier agent.
+    started_ms: u64,
 }
 
 impl Sweeper {
@@ -45,9 +51,12 @@ impl Sweeper {
             surveyed: BTreeSet::new(),
             suspects: BTreeSet::new(),
             emptied: BTreeSet::new(),
+            awaited: BTreeMap::new(),
+            owners: Owners::default(),
             unverified: Vec::new(),
             watermarks: Watermarks::new(watermarks, now),
             has_caught_up: false,
+            started_ms: unix_micros() / 1000,
         })
     }
 
@@ -66,6 +75,19 @@ impl Sweeper {
         kernel: &impl NodeKernel,
         now: Instant,
     ) -> Poll<Result<(), String>> {
+        let Endpoint { pod, mac, addresses, .. } = endpoint;
+        let network = state.world().networks.iter().find(|network| network.name == endpoint.network);
+        let (can_move, has_policy) = network.map_or((false, false), |it| (it.is_segment(), it.policy));
+        if can_move && self.owners.is_latest(pod, *mac, addresses) {
+            addresses.iter().for_each(|address| self.hand_over(*address, None));
+            return Poll::Ready(Ok(()));
+        }
+        // A bridge forwards packets to unused addresses, so peers may have created entries since the last sweep.
+        for address in addresses.iter().filter(|_| has_policy && endpoint.attachment == Attachment::Bridge) {
+            if self.awaited.insert(*address, endpoint.since_ms) != Some(endpoint.since_ms) {
+                self.empty(*address);
+            }
+        }
         let is_clean =
             |sweeper: &Sweeper| endpoint.addresses.iter().all(|address| sweeper.is_clean(*address));
         if !is_clean(self) && self.failure.is_none() {
@@ -86,7 +108,10 @@ impl Sweeper {
             // A kernel can have conntrack without its netlink interface, which policy needs anyway.
             Some(_) => {}
         }
-        // Packets to an unused address on a bridge have created entries, too.
+        if can_move {
+            self.owners.record(pod, *mac, addresses);
+        }
+        // Without policy, entries that a bridge has created for the unused address can wait.
         let cutoff = Cutoff { before_us: unix_micros(), includes_untimed: false };
         endpoint.addresses.iter().for_each(|address| self.hand_over(*address, Some(cutoff)));
         Poll::Ready(Ok(()))
@@ -115,6 +140,7 @@ impl Sweeper {
     /// Records that an address has a new owner, and has the next sweep delete the entries before `cutoff`.
     fn hand_over(&mut self, address: IpAddr, cutoff: Option<Cutoff>) {
         self.emptied.remove(&address);
+        self.awaited.remove(&address);
         self.queue.note_in_use(address);
         self.queue.next.sweep.stale.extend(cutoff.map(|cutoff| (address, cutoff)));
     }
@@ -128,7 +154,14 @@ impl Sweeper {
         now: Instant,
     ) {
         let handovers = state.take_handovers();
-        handovers.released.into_iter().for_each(|address| self.empty(address));
+        for address in handovers.released {
+            // The pod may be moving to another node, so the next owner decides.
+            if self.owners.contains(address) {
+                self.suspects.insert(address);
+            } else {
+                self.empty(address);
+            }
+        }
         self.unverified.extend(handovers.arrivals);
         let world = state.world();
         let blocks: BTreeSet<Cidr> = world.ipam.own_blocks().map(|(_, block)| *block).collect();
@@ -163,12 +196,23 @@ impl Sweeper {
         let previous = self.watermarks.previous();
         for pod in world.workloads.remote_endpoints(&world.networks, &world.ipam) {
             self.suspects.extend(pod.addresses.iter().filter(|address| contains(own, **address)));
-            let since_ms = world.workloads.published_at(&pod.node, pod.key).map_or(0, |it| it.since_ms);
+            let published = world.workloads.published_at(&pod.node, pod.key);
+            let since_ms = published.map_or(0, |it| it.since_ms);
             if previous.as_ref().is_some_and(|known| since_ms > known.get(&pod.node).copied().unwrap_or(0)) {
                 self.unverified.push(Arrival::now(pod.node, pod.key.clone(), since_ms));
             } else {
                 self.watermarks.advance(pod.node, since_ms);
+                published
+                    .and_then(|it| it.mac)
+                    .inspect(|mac| self.owners.record(pod.pod, *mac, &pod.addresses));
             }
+        }
+        let is_in_segment =
+            |pod: &&Endpoint| world.networks.iter().any(|it| it.name == pod.network && it.is_segment());
+        let is_earlier = |pod: &&Endpoint| pod.since_ms < self.started_ms;
+        for pod in world.workloads.endpoints().map(|it| &it.endpoint).filter(is_earlier).filter(is_in_segment)
+        {
+            self.owners.record(&pod.pod, pod.mac, &pod.addresses);
         }
     }
 
@@ -187,8 +231,11 @@ impl Sweeper {
         // The other node's clock may be ahead.
         let before_us = since_ms.saturating_mul(1000).min(learned_us);
         let cutoff = Cutoff { before_us, includes_untimed: timed_since_us.is_some_and(|it| it < before_us) };
+        let mac = world.workloads.published_at(&node, key).and_then(|it| it.mac);
+        let has_moved = mac.is_some_and(|mac| self.owners.is_latest(pod.pod, mac, &pod.addresses));
+        mac.inspect(|mac| self.owners.record(pod.pod, *mac, &pod.addresses));
         // Earlier releases do not publish when a pod got its address.
-        let cutoff = (since_ms > 0).then_some(cutoff);
+        let cutoff = (since_ms > 0 && !has_moved).then_some(cutoff);
         for address in pod.addresses {
             self.hand_over(address, cutoff);
             self.suspects.extend(contains(own, address).then_some(address));

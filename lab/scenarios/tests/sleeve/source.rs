@@ -46,16 +46,32 @@ fn sources(lab: &Lab) -> Vec<IpAddr> {
     lab.addresses("default/p2").into_iter().map(check).collect()
 }
 
+/// Gives `n1` a second block, whose address then becomes its source.
+fn add_lower_block(lab: &Lab) {
+    let pools = lab.ask("n1", &["get", "clusternetwork", "default"])[0]["spec"]["pools"].take();
+    set(lab, "pools", json!([{"cidr": "10.8.0.0/28", "blockSize": 29}, pools[0], pools[1]]));
+    for number in 0..8 {
+        lab.lab(&["pod", "add", &format!("more{number}"), "--node", "n1"]).ok();
+    }
+    wait_until("n2 knows the block", PATIENCE, || {
+        lab.verb("n2", &["nodes", "-o", "wide"]).stdout.contains("10.8.0.")
+    });
+}
+
 #[test]
 fn a_node_has_one_source_address_on_vxlan_the_sleeve_and_a_relay() {
     for preset in ["flannel", "canal"] {
         let options = "--store gossip --nodes 3 --pods 1 --family dual --set paths=[vxlan,sleeve,relay]";
-        let lab = lab(&format!("--preset {preset} {options}").split(' ').collect::<Vec<_>>());
+        let pools = "pools=[{cidr: 10.9.0.0/24, blockSize: 29}, {cidr: 'fd00:9::/56'}]";
+        let lab = lab(&options.split(' ').chain(["--preset", preset, "--set", pools]).collect::<Vec<_>>());
         let rule = format!(
             "type nat hook postrouting priority 99; udp dport {MASQUERADED_PORT} masquerade fully-random"
         );
         lab.on_node("n1", &["nft", &format!("table inet proxy {{ chain c {{ {rule}; }}; }}")]);
         wait_for_path(&lab, ["n1", "n2"], "vxlan");
+        if preset == "flannel" {
+            add_lower_block(&lab);
+        }
         let on_vxlan = sources(&lab);
         set(&lab, "encryption", json!("required"));
         wait_for_encryption(&lab, &["n1", "n2", "n3"]);

@@ -79,12 +79,18 @@ fn isolate(lab: &Lab) {
 
 #[test]
 fn flows_end_with_their_pod() {
-    for attachment in ["routed", "bridge"] {
-        let lab = lab("t-inherit", attachment);
+    for setting in ["--preset canal", "--preset canal --set attachment=bridge", "--preset weave"] {
+        let options = format!("{setting} --nodes 2 --pods 0 --family dual");
+        let lab = Lab::up("t-inherit", &options.split(' ').collect::<Vec<_>>());
         isolate(&lab);
         for (number, node) in ["n1", "n2"].into_iter().enumerate() {
             let (departed, old) = Departed::after_talking(&lab, node, number);
             old.del();
+            // The peer goes on sending for a while, after the first sweep.
+            std::thread::sleep(MAX_DELAY);
+            departed.db.0.iter().zip(&departed.addresses).for_each(|(socket, address)| {
+                socket.send_to(b"x", (*address, socket.local_addr().unwrap().port())).ok();
+            });
             let _new = departed.assert_nothing_is_inherited(&lab, node);
             wait_until("no node has the flow", TIMEOUT, || !departed.is_tracked_on(&lab, "n1"));
         }
@@ -122,5 +128,23 @@ fn flows_end_with_their_pod_when_another_node_borrows_its_address() {
         let (departed, old) = Departed::after_talking(&lab, before, number);
         old.del();
         let _new = departed.assert_nothing_is_inherited(&lab, after);
+    }
+}
+
+#[test]
+fn a_pod_that_moves_in_a_segment_keeps_its_flows() {
+    let lab = Lab::up("t-inherit", &["--preset", "weave", "--nodes", "2", "--pods", "0", "--family", "dual"]);
+    add_pods(&lab, &["client@n1", "server@n2"]);
+    apply(&lab, &only_from("client", &[]));
+    let [client, server] = ["client", "server"].map(|pod| {
+        Sockets::bind(&lab.netns(&format!("default_{pod}")), &lab.addresses(&format!("default/{pod}")), 7900)
+    });
+    wait_until("the client reaches the server", TIMEOUT, || client.reach(&server) == [true; 2]);
+    for node in ["n1", "n2"] {
+        lab.lab(&["pod", "move", "server", "--node", node]).ok();
+        // Only the server sends, which the policy allows as replies.
+        wait_until("the flows go on", TIMEOUT, || server.reach(&client) == [true; 2]);
+        std::thread::sleep(5 * MAX_DELAY);
+        assert_eq!(server.reach(&client), [true; 2], "on {node}");
     }
 }

@@ -53,6 +53,8 @@ pub(super) struct Connection {
     server: Option<Open>,
     /// The sum of the received bytes once the latest messages have arrived.
     expected: usize,
+    /// True if the latest traffic has timed out.
+    pub(super) has_stalled: bool,
     /// By the name of the receiving host.
     pub(super) received: BTreeMap<String, Received>,
 }
@@ -110,7 +112,17 @@ impl Open {
 impl Connection {
     pub(super) fn new(slot: Slot, client_host: &Host, target: SocketAddr) -> Connection {
         let (client_host, listeners, received) = (client_host.clone(), Vec::new(), BTreeMap::new());
-        Connection { slot, client_host, target, listeners, client: None, server: None, expected: 0, received }
+        Connection {
+            slot,
+            client_host,
+            target,
+            listeners,
+            client: None,
+            server: None,
+            expected: 0,
+            has_stalled: false,
+            received,
+        }
     }
 
     pub(super) fn listen(&mut self, host: &Host) {
@@ -239,6 +251,7 @@ impl Connection {
 
     /// `is_denied` is true while the policy may drop the packets.
     pub(super) fn play(&mut self, traffic: Traffic, is_denied: bool) {
+        self.has_stalled = false;
         let timeout = if self.slot.is_tcp && !is_denied { TIMEOUT } else { SHORT_TIMEOUT };
         if self.client.is_none() && (!self.slot.is_tcp || matches!(traffic, Traffic::Exchange { .. })) {
             self.open();
@@ -246,9 +259,11 @@ impl Connection {
         match traffic {
             Traffic::Exchange { count, size } => {
                 let mut turns = [End::Client, End::Server].into_iter().cycle().take(2 * count);
-                let is_stalled = !turns.all(|from| self.deliver(from, 1, size, TIMEOUT)) && !self.has_failed();
+                let is_stalled =
+                    !turns.all(|from| self.deliver(from, 1, size, TIMEOUT)) && !self.has_failed();
                 if let Some(client) = self.client.as_mut().filter(|_| is_stalled && self.slot.is_tcp) {
                     client.fail(&ErrorKind::TimedOut.into(), &mut self.received);
+                    self.has_stalled = true;
                 }
             }
             Traffic::Send { from, count, size } => drop(self.deliver(from, count, size, timeout)),

@@ -48,6 +48,14 @@ fn play(script: &Script) -> Result<[Player; 2], String> {
     for (number, step) in script.steps.iter().enumerate() {
         let start = Instant::now();
         thread::scope(|scope| players.iter_mut().for_each(|player| drop(scope.spawn(|| player.play(*step)))));
+        // Accepted: the kernel has dropped segments outside the window of a closed connection's entry, which the fast path passed.
+        if let Step::Traffic(slot, _) = *step
+            && players[0].connections[slot].has_stalled
+        {
+            for (player, node) in players.iter().flat_map(|player| [(player, 0), (player, 1)]) {
+                player.cluster.forget(node, slot, script.slots[slot]);
+            }
+        }
         let find =
             || [compare::applications(&mut players), compare::conntrack(&players, *step, start)].concat();
         check(&script.steps[..=number], lasting(find))?;

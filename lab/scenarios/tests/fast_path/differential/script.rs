@@ -192,7 +192,10 @@ impl Generator {
     /// Returns true if conntrack may have picked up the slot's connection in the middle. It then accepts a stray FIN or reset.
     /// Accepted: the fast path may not.
     fn is_unchecked(&self, slot: usize) -> bool {
-        self.script.steps.iter().any(|step| matches!(step, Step::Change(Change::Forget { slot: it, .. }) if *it == slot))
+        self.script
+            .steps
+            .iter()
+            .any(|step| matches!(step, Step::Change(Change::Forget { slot: it, .. }) if *it == slot))
     }
 
     /// Adds steps after which no packet awaits a retransmission, because its time would differ between two labs.

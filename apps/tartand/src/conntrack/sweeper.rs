@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::task::Poll;
 use std::time::Instant;
 
+use tartan_dataplane::SysctlKey;
 use tartan_decide::World;
 use tartan_kernel::Cutoff;
 use tartan_model::{Attachment, Cidr, Endpoint};
@@ -19,6 +20,9 @@ use super::watermarks::Watermarks;
 use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
 use crate::state::{Arrival, NodeState, unix_micros};
+
+/// A sweep of this many entries takes about 10 ms.
+const LARGE_TABLE: u32 = 5_000;
 
 pub(crate) struct Sweeper {
     queue: SweepQueue,
@@ -117,6 +121,26 @@ impl Sweeper {
         Poll::Ready(Ok(()))
     }
 
+    /// Returns true once the next pod at a deleted pod's addresses would not wait long. In a large table that takes a sweep.
+    pub(crate) fn has_released(
+        &mut self,
+        addresses: &[IpAddr],
+        state: &mut NodeState,
+        kernel: &impl NodeKernel,
+        now: Instant,
+    ) -> bool {
+        if kernel.sysctl_value(&SysctlKey::ConntrackCount).is_none_or(|count| count < LARGE_TABLE) {
+            return true;
+        }
+        self.take_handovers(state);
+        self.advance(state, kernel, now);
+        if addresses.iter().any(|address| self.queue.next.emptied.contains(address)) {
+            self.is_urgent = true;
+            self.advance(state, kernel, now);
+        }
+        !addresses.iter().any(|address| self.is_covered(*address)) || self.failure.is_some()
+    }
+
     fn is_clean(&self, address: IpAddr) -> bool {
         let is_surveyed = || self.surveyed.iter().any(|block| block.contains(address));
         let is_empty = self.emptied.contains(&address) || is_surveyed() && !self.suspects.contains(&address);
@@ -153,16 +177,7 @@ impl Sweeper {
         timed_since_us: Option<u64>,
         now: Instant,
     ) {
-        let handovers = state.take_handovers();
-        for address in handovers.released {
-            // The pod may be moving to another node, so the next owner decides.
-            if self.owners.contains(address) {
-                self.suspects.insert(address);
-            } else {
-                self.empty(address);
-            }
-        }
-        self.unverified.extend(handovers.arrivals);
+        self.take_handovers(state);
         let world = state.world();
         let blocks: BTreeSet<Cidr> = world.ipam.own_blocks().map(|(_, block)| *block).collect();
         self.follow_blocks(&blocks);
@@ -176,6 +191,19 @@ impl Sweeper {
         if self.has_caught_up {
             self.watermarks.save(|node| state.world().peers.get(node).is_some(), now);
         }
+    }
+
+    fn take_handovers(&mut self, state: &mut NodeState) {
+        let handovers = state.take_handovers();
+        for address in handovers.released {
+            // The pod may be moving to another node, so the next owner decides.
+            if self.owners.contains(address) {
+                self.suspects.insert(address);
+            } else {
+                self.empty(address);
+            }
+        }
+        self.unverified.extend(handovers.arrivals);
     }
 
     /// Surveys the blocks that this node has gained. Their addresses may have belonged to another node's pods.

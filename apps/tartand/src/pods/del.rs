@@ -1,10 +1,14 @@
 //! A DEL: an interface is marked, shut by the next reconciliation, and then released with its addresses.
 
+use std::net::IpAddr;
+use std::time::Instant;
+
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_decide::{Phase, Scope, Update};
 use tartan_fault::{Point, reach};
 use tartan_model::{AttachmentKey, Endpoint};
 
+use crate::conntrack::Sweeper;
 use crate::kernel::{KernelSync, NodeKernel, describe};
 use crate::pods::Pods;
 use crate::pods::recreate::is_container;
@@ -17,22 +21,41 @@ pub(super) struct DelInProgress {
     pub(super) reply: Reply<()>,
 }
 
+/// A DEL that is done, apart from the conntrack entries of these addresses.
+pub(super) struct ReleasedDel {
+    addresses: Vec<IpAddr>,
+    reply: Reply<()>,
+}
+
 impl Pods {
     /// Releases what the last reconciliation has shut; returns whether anything moved.
     pub(super) fn advance_dels(
         &mut self,
         state: &mut NodeState,
         kernel: &KernelSync<impl NodeKernel>,
+        sweeper: &mut Sweeper,
+        now: Instant,
     ) -> bool {
+        for ReleasedDel { addresses, reply } in std::mem::take(&mut self.released) {
+            self.answer_when_swept(addresses, reply, |it| {
+                sweeper.has_released(it, state, kernel.kernel_ref(), now)
+            });
+        }
         let dels = std::mem::take(&mut self.detaching);
         let mut moved = !dels.is_empty();
         for DelInProgress { keys, reply } in dels {
+            let endpoints = keys.iter().filter_map(|key| state.world().workloads.endpoint(key));
+            let addresses: Vec<IpAddr> = endpoints.flat_map(|it| it.endpoint.addresses.clone()).collect();
             // One that fails does not keep the others.
             let failed: Vec<Failure> =
                 keys.iter().filter_map(|key| self.release(key, state, kernel).err()).collect();
             let lines: Vec<&str> = failed.iter().map(|failure| failure.message.as_str()).collect();
-            let first = failed.first().map(|first| failure(first.code, lines.join("\n")));
-            reply.send(first.map_or(Ok(()), Err));
+            match failed.first() {
+                Some(first) => reply.send(Err(failure(first.code, lines.join("\n")))),
+                None => self.answer_when_swept(addresses, reply, |it| {
+                    sweeper.has_released(it, state, kernel.kernel_ref(), now)
+                }),
+            }
             reach(Point::DelAnswered);
             // Docker and podman do not ask a second time.
             self.unattended.extend(keys.into_iter().filter(|key| is_container(key, state)));
@@ -49,6 +72,19 @@ impl Pods {
             }
         }
         moved
+    }
+
+    fn answer_when_swept(
+        &mut self,
+        addresses: Vec<IpAddr>,
+        reply: Reply<()>,
+        is_swept: impl FnOnce(&[IpAddr]) -> bool,
+    ) {
+        if is_swept(&addresses) {
+            reply.send(Ok(()));
+        } else {
+            self.released.push(ReleasedDel { addresses, reply });
+        }
     }
 
     /// An interface is shut when its host end is down or gone; only then its addresses are free.

@@ -35,7 +35,7 @@ use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 use add::{AddInProgress, QueuedAdd};
 use check::QueuedCheck;
-use del::DelInProgress;
+use del::{DelInProgress, ReleasedDel};
 use recreate::InterfaceFailure;
 use runtimes::Runtimes;
 
@@ -48,6 +48,7 @@ pub struct Pods {
     queued: Vec<QueuedAdd>,
     attaching: BTreeMap<AttachmentKey, AddInProgress>,
     detaching: Vec<DelInProgress>,
+    released: Vec<ReleasedDel>,
     /// Interfaces to remove that no runtime waits for.
     unattended: BTreeSet<AttachmentKey>,
     checks: Vec<QueuedCheck>,
@@ -77,6 +78,7 @@ impl Pods {
             queued: Vec::new(),
             attaching: BTreeMap::new(),
             detaching: Vec::new(),
+            released: Vec::new(),
             unattended: state.leaving().collect(),
             checks: Vec::new(),
             missing_host_links: BTreeSet::new(),
@@ -150,7 +152,7 @@ impl Pods {
             self.leftovers_swept |= state.world().local.in_sync();
         }
         self.unattended.extend(state.retry_journal(now));
-        let mut moved = self.advance_dels(state, kernel);
+        let mut moved = self.advance_dels(state, kernel, sweeper, now);
         moved |= self.advance_adds(state, kernel, sweeper, names, now);
         moved |= self.begin_adds(state, kernel, now);
         moved |= self.answer_reservations(state, now);

@@ -9,10 +9,11 @@ use tartan_scenarios::{Container, Lab, figures, inside};
 use crate::add_pods;
 
 const ENTRIES: usize = 100_000;
-const ROUNDS: usize = 20;
+const ROUNDS: usize = 10;
 const MAX_DELAY_MS: f64 = 50.0;
-/// Longer than any sweep.
-const REST: Duration = Duration::from_millis(1500);
+/// The time from the start of a DEL to that of the ADD during its sweep.
+const DURING: Duration = Duration::from_millis(10);
+const REST: Duration = Duration::from_millis(700);
 
 /// Creates conntrack entries with datagrams from a pod.
 fn fill(netns: &Path, to: IpAddr, count: usize) {
@@ -37,35 +38,45 @@ fn deleting_a_pod_barely_delays_the_next_one() {
     lab.on_node("n1", &["sysctl", "-qw", "net.netfilter.nf_conntrack_udp_timeout=3600"]);
     let server = lab.addresses("default/server")[0];
     let count = || lab.on_node("n1", &["conntrack", "-C"]).trim().parse::<usize>().unwrap();
-    // Adds a pod that has entries, and returns the times of its ADD and of the one directly after its DEL.
+    // Returns the times of an ADD at rest, of a DEL, and of the ADD during that DEL or directly after it.
     let round = |own_entries: usize, reuses: bool| {
         let [old, new] = [1, 2].map(|number| Container::make(&lab, "n1", number));
         let (addresses, at_rest) = timed_add(&old, &[]);
         fill(&old.netns(), server, own_entries);
         std::thread::sleep(REST);
         assert!(count() >= ENTRIES);
-        old.del();
-        let (_, after_deletion) = timed_add(&new, if reuses { &addresses } else { &[] });
+        let times = std::thread::scope(|scope| {
+            let deletion = scope.spawn(|| old.call("DEL"));
+            std::thread::sleep(DURING);
+            while reuses && !deletion.is_finished() {
+                std::thread::sleep(DURING / 10);
+            }
+            let (_, delayed) = timed_add(&new, if reuses { &addresses } else { &[] });
+            let (run, deleted) = deletion.join().unwrap();
+            run.ok();
+            [at_rest, deleted, delayed]
+        });
         new.del();
         std::thread::sleep(REST);
-        (at_rest, after_deletion)
+        times
     };
     let mut delays = Vec::new();
     let mut measure = |what: &str, rounds: usize, own_entries: usize, reuses: bool| {
-        let (mut at_rest, mut after): (Vec<_>, Vec<_>) =
-            (0..rounds).map(|_| round(own_entries, reuses)).unzip();
-        let usual = figures::quantile(&mut at_rest, 0.5);
-        let [median, longest] = [0.5, 1.0].map(|share| figures::quantile(&mut after, share) - usual);
-        figures::row(
-            what,
-            &format!("{median:.1} ms more than {usual:.1} ms; at most {longest:.1} ms"),
-            "50 ms",
+        let all: Vec<[Duration; 3]> = (0..rounds).map(|_| round(own_entries, reuses)).collect();
+        let quantile = |column: usize, share| {
+            figures::quantile(&mut all.iter().map(|it| it[column]).collect::<Vec<_>>(), share)
+        };
+        let [median, longest] = [0.5, 1.0].map(|share| quantile(2, share) - quantile(0, 0.5));
+        let figure = format!(
+            "{median:.1} ms later, at most {longest:.1} ms; the DEL takes {:.0} ms",
+            quantile(1, 0.5)
         );
+        figures::row(what, &figure, "50 ms");
         delays.push(longest);
     };
-    measure("ADD after deleting a pod that has all entries", ROUNDS / 4, ENTRIES, false);
+    measure("ADD during the DEL of a pod that has all entries", ROUNDS / 2, ENTRIES, false);
     fill(&lab.netns("default_client"), server, ENTRIES);
-    measure("ADD after deleting a pod that has 100 of them", ROUNDS, 100, false);
-    measure("ADD at that pod's address", ROUNDS, 100, true);
+    measure("ADD during the DEL of a pod that has 100 of them", ROUNDS, 100, false);
+    measure("ADD at that pod's address, directly after its DEL", ROUNDS, 100, true);
     assert!(delays.iter().all(|delay| *delay <= MAX_DELAY_MS), "{delays:?}");
 }

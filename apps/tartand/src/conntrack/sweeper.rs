@@ -21,7 +21,7 @@ use crate::kernel::NodeKernel;
 use crate::poll::PollSet;
 use crate::state::{Arrival, NodeState, unix_micros};
 
-/// A sweep of this many entries takes about 10 ms.
+/// A sweep of this many entries takes about 15 ms.
 const LARGE_TABLE: u32 = 5_000;
 
 pub(crate) struct Sweeper {

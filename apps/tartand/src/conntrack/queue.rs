@@ -49,6 +49,8 @@ pub(super) type Outcome = Result<BTreeSet<IpAddr>, String>;
 pub(super) struct SweepQueue {
     pub(super) next: Job,
     next_start: Instant,
+    /// Replaces `next_start` for a job that a DEL waits for.
+    appointed: Option<Instant>,
     running: Option<(Job, Instant, Receiver<Outcome>)>,
     finished: Arc<EventFd>,
 }
@@ -57,12 +59,17 @@ impl SweepQueue {
     pub(super) fn new(now: Instant) -> anyhow::Result<SweepQueue> {
         let finished = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let finished = Arc::new(finished.context("cannot create an eventfd")?);
-        Ok(SweepQueue { next: Job::default(), next_start: now, running: None, finished })
+        Ok(SweepQueue { next: Job::default(), next_start: now, appointed: None, running: None, finished })
     }
 
     pub(super) fn register<'a>(&'a self, polls: &mut PollSet<'a>) {
         polls.tick_on(self.finished.as_fd());
-        polls.tick_at(self.is_ready().then_some(self.next_start));
+        polls.tick_at(self.is_ready().then_some(self.appointed.unwrap_or(self.next_start)));
+    }
+
+    /// Sets the start of the next job, unless it is set already or the job becomes urgent.
+    pub(super) fn start_at(&mut self, time: Instant) {
+        self.appointed.get_or_insert(time);
     }
 
     /// Returns the running job and the next one.
@@ -96,10 +103,11 @@ impl SweepQueue {
             self.next_start = now + if outcome.is_ok() { pause.min(MAX_PAUSE) } else { MAX_PAUSE };
             return self.running.take().map(|(job, ..)| (job, outcome));
         }
-        if !self.is_ready() || !is_urgent && now < self.next_start {
+        if !self.is_ready() || !is_urgent && now < self.appointed.unwrap_or(self.next_start) {
             return None;
         }
         let job = std::mem::take(&mut self.next);
+        self.appointed = None;
         // The sysctl is missing while the kernel's module is not loaded.
         if kernel.sysctl_value(&SysctlKey::ConntrackCount).is_none_or(|count| count == 0) {
             return Some((job, Ok(BTreeSet::new())));

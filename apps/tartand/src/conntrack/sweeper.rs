@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tartan_dataplane::SysctlKey;
 use tartan_decide::World;
@@ -23,6 +23,9 @@ use crate::state::{Arrival, NodeState, unix_micros};
 
 /// A sweep of this many entries takes about 15 ms.
 const LARGE_TABLE: u32 = 5_000;
+/// When a link goes down, masquerading makes the kernel walk the table, without letting other threads run. A sweep on a second
+/// processor at the same time would delay new pods.
+const KERNEL_CLEANUP: Duration = Duration::from_millis(100);
 
 pub(crate) struct Sweeper {
     queue: SweepQueue,
@@ -133,11 +136,11 @@ impl Sweeper {
             return true;
         }
         self.take_handovers(state);
-        self.advance(state, kernel, now);
-        if addresses.iter().any(|address| self.queue.next.emptied.contains(address)) {
-            self.is_urgent = true;
-            self.advance(state, kernel, now);
+        if self.failure.is_none() && addresses.iter().any(|address| self.queue.next.emptied.contains(address))
+        {
+            self.queue.start_at(now + KERNEL_CLEANUP);
         }
+        self.advance(state, kernel, now);
         !addresses.iter().any(|address| self.is_covered(*address)) || self.failure.is_some()
     }
 

@@ -1,6 +1,6 @@
 //! Deletes the conntrack entries that the previous owners of addresses have left.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -13,10 +13,6 @@ use super::{
 };
 use crate::KernelError;
 use crate::wire::{self, Attributes};
-
-/// A pass lets other threads run after this many entries. When a pod is deleted, the kernel walks the table on another
-/// processor at the same time, and a new pod would wait for both.
-const ENTRIES_PER_TURN: usize = 128;
 
 /// Selects the entries of an address that are stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,11 +40,7 @@ impl Sweep {
     /// Fails if the entries cannot be dumped or deleted.
     pub fn run(&self) -> Result<BTreeSet<IpAddr>, KernelError> {
         let in_use = RefCell::new(BTreeSet::new());
-        let count = Cell::new(0_usize);
         let is_stale = |body: &[u8]| {
-            if count.replace(count.get() + 1) % ENTRIES_PER_TURN == ENTRIES_PER_TURN - 1 {
-                std::thread::yield_now();
-            }
             let ends = [CTA_TUPLE_ORIG, CTA_TUPLE_REPLY].map(|tuple| source(body, tuple));
             let mut cutoffs = ends.iter().flatten().filter_map(|end| self.stale.get(end));
             if cutoffs

@@ -11,8 +11,8 @@ use crate::add_pods;
 const ENTRIES: usize = 100_000;
 const ROUNDS: usize = 10;
 const MAX_DELAY_MS: f64 = 50.0;
-/// The time from the start of a DEL to that of the ADD during its sweep.
-const DURING: Duration = Duration::from_millis(10);
+/// In each round, the ADD during a DEL starts this much later than in the one before.
+const STEP: Duration = Duration::from_millis(30);
 const REST: Duration = Duration::from_millis(700);
 
 /// Creates conntrack entries with datagrams from a pod.
@@ -39,7 +39,7 @@ fn deleting_a_pod_barely_delays_the_next_one() {
     let server = lab.addresses("default/server")[0];
     let count = || lab.on_node("n1", &["conntrack", "-C"]).trim().parse::<usize>().unwrap();
     // Returns the times of an ADD at rest, of a DEL, and of the ADD during that DEL or directly after it.
-    let round = |own_entries: usize, reuses: bool| {
+    let round = |number: usize, own_entries: usize, reuses: bool| {
         let [old, new] = [1, 2].map(|number| Container::make(&lab, "n1", number));
         let (addresses, at_rest) = timed_add(&old, &[]);
         fill(&old.netns(), server, own_entries);
@@ -47,9 +47,9 @@ fn deleting_a_pod_barely_delays_the_next_one() {
         assert!(count() >= ENTRIES);
         let times = std::thread::scope(|scope| {
             let deletion = scope.spawn(|| old.call("DEL"));
-            std::thread::sleep(DURING);
+            std::thread::sleep(STEP / 3 + STEP * number as u32);
             while reuses && !deletion.is_finished() {
-                std::thread::sleep(DURING / 10);
+                std::thread::sleep(STEP / 30);
             }
             let (_, delayed) = timed_add(&new, if reuses { &addresses } else { &[] });
             let (run, deleted) = deletion.join().unwrap();
@@ -62,7 +62,7 @@ fn deleting_a_pod_barely_delays_the_next_one() {
     };
     let mut delays = Vec::new();
     let mut measure = |what: &str, rounds: usize, own_entries: usize, reuses: bool| {
-        let all: Vec<[Duration; 3]> = (0..rounds).map(|_| round(own_entries, reuses)).collect();
+        let all: Vec<[Duration; 3]> = (0..rounds).map(|number| round(number, own_entries, reuses)).collect();
         let quantile = |column: usize, share| {
             figures::quantile(&mut all.iter().map(|it| it[column]).collect::<Vec<_>>(), share)
         };
@@ -74,7 +74,7 @@ fn deleting_a_pod_barely_delays_the_next_one() {
         figures::row(what, &figure, "50 ms");
         delays.push(longest);
     };
-    measure("ADD during the DEL of a pod that has all entries", ROUNDS / 2, ENTRIES, false);
+    measure("ADD during the DEL of a pod that has all entries", ROUNDS, ENTRIES, false);
     fill(&lab.netns("default_client"), server, ENTRIES);
     measure("ADD during the DEL of a pod that has 100 of them", ROUNDS, 100, false);
     measure("ADD at that pod's address, directly after its DEL", ROUNDS, 100, true);

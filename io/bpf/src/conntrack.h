@@ -112,14 +112,6 @@ always_inline struct nf_conn *find_connection(struct __sk_buff *skb, const struc
 		(to)->destination_port = (connection)->tuplehash[direction].tuple.dst.u.all;       \
 	} while (0)
 
-// Reads the tuples with which the client's packets and the server's arrive. `known` is any tuple of the connection.
-always_inline void read_tuples(const struct nf_conn *connection, const struct tuple *known, struct tuple tuples[2])
-{
-	tuples[0] = tuples[1] = *known;
-	copy_tuple(&tuples[0], connection, 0);
-	copy_tuple(&tuples[1], connection, 1);
-}
-
 // Returns the address of an extension of the entry, or NULL. The list of offsets is the first field of `nf_ct_ext`.
 #define extension_of(connection, name)                                                             \
 	({                                                                                         \
@@ -130,22 +122,25 @@ always_inline void read_tuples(const struct nf_conn *connection, const struct tu
 		position ? extensions + position : NULL;                                           \
 	})
 
-// Returns the ID by which the flow log knows a connection (`connection_id` in bytes.rs), or 0 if it has no timestamp.
-always_inline __u64 identify(const struct nf_conn *connection)
+// linux/netfilter/nf_conntrack_timestamp.h. `stop` is set when the entry is deleted.
+struct timestamps {
+	__u64 start, stop;
+};
+
+// Returns the start of an entry, which tells it from a later one with the same tuples. Returns 0 if it has no timestamp.
+always_inline __u64 start_of(const struct nf_conn *connection)
 {
 	const void *timestamps = extension_of(connection, NF_CT_EXT_TSTAMP);
 	__u64 start = 0;
-	// The start is the first field of `nf_conn_tstamp`.
 	if (timestamps)
 		bpf_probe_read_kernel(&start, sizeof(start), timestamps);
-	return start ? start ^ (__u64)be16(connection->tuplehash[0].tuple.src.u.all) << 48 : 0;
+	return start;
 }
 
-// Returns a value that tells an entry from a later one with the same tuples. The kernel reuses the memory of a deleted entry at
-// once, so its address serves only if it has no timestamp.
-always_inline __u64 identity_of(const struct nf_conn *connection)
+// Returns the ID by which the flow log knows a connection (`connection_id` in bytes.rs).
+always_inline __u64 identify(const struct nf_conn *connection, __u64 start)
 {
-	return identify(connection) ?: (__u64)connection;
+	return start ^ (__u64)be16(connection->tuplehash[0].tuple.src.u.all) << 48;
 }
 
 // Returns true if conntrack must see every packet of the connection, because of a helper or a timeout policy.
@@ -157,8 +152,8 @@ always_inline int needs_every_packet(const struct nf_conn *connection)
 
 // Returns true if the next datagram makes conntrack treat the flow as a stream, which has a longer timeout
 // (net/netfilter/nf_conntrack_proto_udp.c, `nf_conntrack_udp_packet`).
-always_inline int becomes_stream(const struct nf_conn *connection)
+always_inline int becomes_stream(const struct nf_conn *unreferenced)
 {
-	return (connection->status & (IPS_SEEN_REPLY | IPS_ASSURED)) == IPS_SEEN_REPLY &&
-	       (long)(bpf_jiffies64() - connection->proto.udp.stream_ts) > 0;
+	return (kernel_field(unreferenced, status) & (IPS_SEEN_REPLY | IPS_ASSURED)) == IPS_SEEN_REPLY &&
+	       (long)(bpf_jiffies64() - kernel_field(unreferenced, proto.udp.stream_ts)) > 0;
 }

@@ -48,12 +48,20 @@ struct sender {
 	__u16 port, is_set;
 } __attribute__((aligned(8)));
 
+struct nf_conn;
+
+// The conntrack entry that a flow was learned from. The cache holds no reference, so the memory may have been reused.
+struct tracking {
+	const struct nf_conn *entry;
+	const void *timestamps;
+};
+
 // What the kernel did to a packet of the flow.
 struct action {
 	struct tuple tuple; // after NAT
 	__u32 first_learned, last_learned; // times of datagrams into a pod in ns, until the flow has paused; otherwise 0
-	__u64 tracked_by; // identifies the conntrack entry
-	__u64 connection; // the key in `connection_bytes`, or 0
+	struct tracking tracking;
+	__u64 connection; // the key in `connection_bytes`. Its low 48 bits are those of the entry's start
 	struct macs macs;
 	__u32 link, uplink;
 	__u32 mark, priority;
@@ -66,12 +74,12 @@ struct action {
 };
 
 struct flow {
-	__u64 expires;
+	__u32 expires; // in ticks
 	__u32 generation;
 	__u32 from; // the link on which the packets arrive
+	__u32 max_size; // the size of the recorded packet, so that the cache needs to know no MTU
 	struct signature signature;
 	struct sender sender;
-	__u32 max_size; // the size of the recorded packet, so that the cache needs to know no MTU
 	struct action action;
 };
 
@@ -202,7 +210,7 @@ always_inline void expire(const struct place *place, __u32 slot)
 		return;
 	hint->expires = now >> TICK_SHIFT;
 	bpf_spin_lock(&entry->lock);
-	entry->flow.expires = 0;
+	entry->flow.generation = 0;
 	bpf_spin_unlock(&entry->lock);
 }
 

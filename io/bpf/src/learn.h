@@ -143,12 +143,13 @@ noinline int check_connection(struct __sk_buff *skb, struct flow *flow, const st
 	if (!connection)
 		return 0;
 	unsigned long attached = kernel_field((const struct sk_buff *)skb, _nfct), info = attached & NFCT_INFOMASK;
-	int is_cacheable = attached - info == (unsigned long)connection &&
+	__u64 start = start_of(connection);
+	flow->action.tracking = (struct tracking){ (const void *)(attached - info), extension_of(connection, NF_CT_EXT_TSTAMP) };
+	int is_cacheable = attached - info == (unsigned long)connection && start &&
 			   (is_reply ? info == IP_CT_ESTABLISHED_REPLY : info <= IP_CT_NEW) && !needs_every_packet(connection);
 	if (is_cacheable && packet->signature.tuple.protocol == TCP)
 		is_cacheable = is_established(connection) && adopt(connection, is_reply, packet);
-	flow->action.tracked_by = identity_of(connection);
-	flow->action.connection = settings.counts_bytes ? identify(connection) : 0;
+	flow->action.connection = identify(connection, start);
 	flow->action.is_reply = is_reply;
 	bpf_ct_release(connection);
 	return is_cacheable;
@@ -191,9 +192,9 @@ noinline void learn(struct __sk_buff *skb, struct observation *observation, cons
 	if (!is_wanted || !check_connection(skb, flow, packet) || !leads_to_receiver(skb, packet, kind))
 		return;
 	observation->slot = slot;
-	flow->expires = now + LEASE_NS;
+	flow->expires = (now >> TICK_SHIFT) + LEASE_TICKS;
 	record(skb, observation, packet, kind);
-	hint->expires = (now >> TICK_SHIFT) + LEASE_TICKS;
+	hint->expires = flow->expires;
 }
 
 // Withdraws the entry that was just recorded.

@@ -11,26 +11,22 @@
 enum { PAUSE_NS = 100000, MAX_WAIT_NS = 10000000 };
 
 // Returns true if a flow still has the conntrack entry that its action was learned from, and conntrack need not see the packet.
-// The direction and the NAT are compared, too, for an entry without a timestamp.
-noinline int is_still_tracked(struct __sk_buff *skb, const struct packet *packet, const struct action *action)
+// Reading the entry's memory is several times faster than a lookup.
+noinline int is_still_tracked(const struct packet *packet, const struct action *action)
 {
-	struct tuple tuples[2], answer;
-	__u32 is_reply;
-	struct nf_conn *connection = find_connection(skb, &packet->signature.tuple, &is_reply);
-	if (!connection)
+	const struct tracking *tracking = &action->tracking;
+	struct timestamps timestamps;
+	if (bpf_probe_read_kernel(&timestamps, sizeof(timestamps), tracking->timestamps) ||
+	    (timestamps.start ^ action->connection) << 16 || timestamps.stop)
 		return 0;
-	read_tuples(connection, &packet->signature.tuple, tuples);
-	reverse(&action->tuple, &answer);
-	int is_valid = identity_of(connection) == action->tracked_by && is_reply == action->is_reply &&
-		       (is_reply ? are_equal(&tuples[0], &answer) : are_equal(&tuples[1], &answer));
-	if (is_valid && answer.protocol == TCP) {
-		struct sequences *known = bpf_map_lookup_elem(&sequences_v1, &tuples[0]);
-		is_valid = known && is_established(connection) && is_relaxed(connection) && follow(known, is_reply, packet);
-	} else if (is_valid) {
-		is_valid = !becomes_stream(connection);
-	}
-	bpf_ct_release(connection);
-	return is_valid;
+	if (action->tuple.protocol == UDP)
+		return !becomes_stream(tracking->entry);
+	struct tuple original = packet->signature.tuple;
+	if (action->is_reply)
+		reverse(&action->tuple, &original);
+	struct sequences *known = bpf_map_lookup_elem(&sequences_v1, &original);
+	return known && kernel_field(tracking->entry, proto.tcp.state) == TCP_CONNTRACK_ESTABLISHED &&
+	       follow(known, action->is_reply, packet);
 }
 
 // Copies the action for a packet, and returns false if the cache has none. `sender` is set for a packet that is still
@@ -52,7 +48,8 @@ always_inline int find_action(struct __sk_buff *skb, const struct packet *packet
 	struct flow *flow = &entry->flow;
 	__u32 from = skb->ifindex, segments = skb->gso_segs, generation = current_generation();
 	bpf_spin_lock(&entry->lock);
-	if (flow->generation != generation || now >= flow->expires || packet->size > flow->max_size ||
+	if (!generation || flow->generation != generation ||
+	    (int)((now >> TICK_SHIFT) - flow->expires) >= 0 || packet->size > flow->max_size ||
 	    !are_equal(&flow->signature, &packet->signature) ||
 	    !(sender ? are_equal(&flow->sender, sender) && flow->action.delivery == INTO_POD : flow->from == from)) {
 		bpf_spin_unlock(&entry->lock);
@@ -68,7 +65,7 @@ always_inline int find_action(struct __sk_buff *skb, const struct packet *packet
 		// If another flow has taken the entry meanwhile, it only skips its own pause.
 		flow->action.last_learned = 0;
 	}
-	return is_still_tracked(skb, packet, action);
+	return is_still_tracked(packet, action);
 }
 
 always_inline int rewrite_ipv4(struct __sk_buff *skb, const __u32 l3, const struct action *action, int is_congested)
@@ -159,7 +156,7 @@ always_inline void count_hit(const struct action *action, __u32 size)
 		return;
 	counters->hits++;
 	counters->bytes += size;
-	if (action->connection && !count_for_connection(action, size))
+	if (settings.counts_bytes && !count_for_connection(action, size))
 		counters->uncounted++;
 }
 

@@ -31,7 +31,7 @@ struct side {
 
 struct sequences {
 	struct side sides[2]; // the client and the server
-	__u64 entry; // identifies the conntrack entry
+	__u64 start; // of the conntrack entry
 	__u32 reset; // the real sequence number of a reset that is passing conntrack
 	__u32 requested; // the time of the last request to relax the entry, in ticks
 	__u32 has_windows; // 0 if conntrack missed the handshake, and so the window scales
@@ -156,13 +156,15 @@ noinline int check_segment(struct __sk_buff *skb, const struct packet *packet)
 {
 	struct tuple key;
 	__u32 is_reply;
+	if (packet->control & SYN)
+		return 1;
 	struct nf_conn *connection = find_connection(skb, &packet->signature.tuple, &is_reply);
 	if (!connection)
 		return 1;
 	struct sequences *known = sequences_of(connection, packet, &key);
 	__u8 state = connection->proto.tcp.state;
 	int passes = 1;
-	if (known && (state < TCP_CONNTRACK_ESTABLISHED || known->entry != identity_of(connection))) {
+	if (known && (state < TCP_CONNTRACK_ESTABLISHED || known->start != start_of(connection))) {
 		// The record is of an earlier connection or entry with the same ports.
 		bpf_map_delete_elem(&sequences_v1, &key);
 	} else if (known && state < TCP_CONNTRACK_TIME_WAIT) {
@@ -186,6 +188,11 @@ noinline int finish_segment(struct __sk_buff *skb, const struct packet *packet, 
 	struct tuple key;
 	__u32 is_reply;
 	if (packet->control && mark != CHANGED_RESET)
+		return 0;
+	// Most segments are of short connections, and need no lookup.
+	const struct nf_conn *attached = (const void *)(kernel_field((const struct sk_buff *)skb, _nfct) & ~(unsigned long)NFCT_INFOMASK);
+	__u8 flags = attached ? kernel_field(attached, proto.tcp.seen[0].flags) | kernel_field(attached, proto.tcp.seen[1].flags) : 0;
+	if (mark != CHANGED_RESET && !(flags & IP_CT_TCP_FLAG_BE_LIBERAL))
 		return 0;
 	reverse(&packet->signature.tuple, &key);
 	struct nf_conn *connection = find_connection(skb, &key, &is_reply);
@@ -219,7 +226,7 @@ noinline int adopt(const struct nf_conn *connection, __u32 is_reply, const struc
 			     tcp->seen[0].td_maxwin, tcp->seen[0].td_scale },
 			   { is_reply ? segment->end : segment->ack, is_reply ? segment->ack : segment->sequence,
 			     tcp->seen[1].td_maxwin, tcp->seen[1].td_scale } },
-		.entry = identity_of(connection),
+		.start = start_of(connection),
 		.requested = now,
 		.has_windows = !relaxed || tcp->seen[0].flags & IP_CT_TCP_FLAG_WINDOW_SCALE,
 	};

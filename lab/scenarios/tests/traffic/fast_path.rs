@@ -1,16 +1,13 @@
 //! Compares the fast path with the kernel's path, and with stand-ins for the data paths of other products.
 
-use std::path::Path;
-
 use tartan_model::Family;
 use tartan_scenarios::policies::apply;
+use tartan_scenarios::way::Metric;
 use tartan_scenarios::{Lab, figures, lock, programs};
 
 use crate::hand::Hand;
-use crate::{ROUNDS, measure, pods, print, series};
+use crate::{ROUNDS, measure, median, pods, print, series};
 
-/// Names a folder with the programs of another build, which is then measured in the same run.
-const BASELINE: &str = "TARTAN_BENCH_BASELINE";
 /// Isolates all pods, and allows them to reach each other.
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: pods}, \
                       spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
@@ -29,16 +26,14 @@ fn compare() {
         ),
     );
     for (family, word) in [(Family::Ipv4, "ipv4"), (Family::Ipv6, "ipv6")] {
-        let up_by = |programs: &Path, name, flags: &[&str]| {
-            let lab = Lab::by(
-                programs,
+        let up = |name, flags: &[&str]| {
+            let lab = Lab::beside(
                 name,
                 &[&["--nodes", "2", "--pods", "1", "--family", word, "--underlay", "ipv4"], flags].concat(),
             );
             apply(&lab, POLICY);
             lab
         };
-        let up = |name, flags: &[&str]| up_by(&programs(), name, flags);
         let [on, again] = ["bench-on", "bench-again"].map(|name| up(name, &["--preset", "canal"]));
         let off = up("bench-off", &["--preset", "canal", "--set", "fastPath=off"]);
         let overlay = Hand::overlay(&on, Family::Ipv4, family);
@@ -57,9 +52,6 @@ fn compare() {
                 Hand::direct(calico, family).with_conntrack().pods(),
             ));
         }
-        let baseline = std::env::var_os(BASELINE)
-            .map(|folder| up_by(folder.as_ref(), "bench-before", &["--preset", "canal"]));
-        all.extend(baseline.iter().map(|lab| series("Tartan, canal, baseline build", pods(lab))));
         all.push(series("A/A control: Tartan, canal", pods(&again)));
         all.push(series("A/A control: VXLAN", Hand::overlay(&again, Family::Ipv4, family).pods()));
         measure(&mut all);
@@ -67,4 +59,32 @@ fn compare() {
         print(&format!("{word} pods"), &all);
     }
     println!("BENCH-END");
+}
+
+/// Compares this build with the programs in the folder `TARTAN_BENCH_BASELINE`.
+#[test]
+#[ignore = "a benchmark that needs another build"]
+fn against_baseline() {
+    let (_lock, baseline) =
+        (lock(), std::env::var_os("TARTAN_BENCH_BASELINE").expect("TARTAN_BENCH_BASELINE"));
+    let builds = [
+        ("bench-before", baseline.clone().into()),
+        ("bench-again", baseline.into()),
+        ("bench-on", programs()),
+    ];
+    let labs = builds
+        .map(|(name, folder)| Lab::by(&folder, name, &["--nodes", "2", "--pods", "1", "--preset", "canal"]));
+    labs.iter().for_each(|lab| apply(lab, POLICY));
+    let ways = labs.each_ref().map(pods);
+    for metric in [Metric::OneStream, Metric::RoundTrip, Metric::ShortConnection] {
+        let round = |number: usize| {
+            let mut values = [0.0; 3];
+            (0..3).map(|turn| (number + turn) % 3).for_each(|at| values[at] = ways[at].measure(metric));
+            values
+        };
+        let rounds: Vec<[f64; 3]> = (0..2 * ROUNDS - 1).map(round).collect();
+        let [again, this] =
+            [1, 2].map(|at| median(rounds.iter().map(|values| values[at] / values[0]).collect()));
+        figures::row(metric.name(), &format!("{this:.3} (A/A control: {again:.3})"), "");
+    }
 }

@@ -10,7 +10,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{SockAddr, Socket, Type};
 use tartan_model::Family;
 
-use super::script::{End, Slot, Traffic};
+use super::script::{End, MTU, Slot, Traffic};
 use super::stray;
 use crate::host::Host;
 use crate::pair::{pattern, socket};
@@ -266,7 +266,14 @@ impl Connection {
                     self.has_stalled = true;
                 }
             }
-            Traffic::Send { from, count, size } => drop(self.deliver(from, count, size, timeout)),
+            Traffic::Send { from, count, size } => {
+                // When two processors handle a stream, conntrack can keep the timeout for unacknowledged data after its last
+                // acknowledgement, also without the fast path. A single byte ends that.
+                if self.deliver(from, count, size, timeout) && self.slot.is_tcp && count * size > MTU {
+                    sleep(SHORT_TIMEOUT / 5);
+                    self.deliver(from, 1, 1, timeout);
+                }
+            }
             Traffic::Segmented { count, segment } => {
                 let split = |connection: &Connection, size: usize| {
                     let Some(client) = &connection.client else { return };

@@ -308,8 +308,10 @@ impl Engine {
         let has_traffic = self.busy.contains_key(&peer) || now < self.full_until;
         for track in &mut ways.tracks {
             let path = track.lane.path;
+            // The fast path sends past the VXLAN device, so only the uplink counts its packets.
+            let bypasses_device = path == Path::Direct || track.lane.vxlan.is_some();
             let wants_full = has_traffic
-                || path == Path::Direct && now < self.uplink_busy_until
+                || bypasses_device && now < self.uplink_busy_until
                 || path == Path::Vxlan && now < self.tunnels_busy_until
                 || ways.paths.is_reported(path, now);
             for kind in track.next_probes(wants_full, now) {

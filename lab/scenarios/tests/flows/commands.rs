@@ -141,8 +141,8 @@ fn the_flow_log_can_be_switched_off_and_on() {
     set(&bed.lab, "flowLog", true);
     let [flow] = <[Value; 1]>::try_from(flows(&bed.lab, &["--port", "7000"])).unwrap();
     assert_eq!(
-        json!([flow["start"], flow["end"], flow["bytes_sent"], flow["source"]["pod"]]),
-        json!([null, null, null, "client"])
+        json!([flow["start"].is_string(), flow["end"], flow["bytes_sent"], flow["source"]["pod"]]),
+        json!([true, null, null, "client"])
     );
     let mut network = bed.lab.ask("n1", &["get", "clusternetwork", "default"])[0].take();
     (network["spec"]["policy"], network["spec"]["masquerade"]) = (false.into(), false.into());

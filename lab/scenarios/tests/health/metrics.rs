@@ -146,6 +146,8 @@ fn every_metric_of_the_reference_is_exposed_and_moves() {
         "tartan_flow_log_active",
         "tartan_fast_path_entries",
         "tartan_fast_path_capacity",
+        "tartan_conntrack_entries",
+        "tartan_conntrack_capacity",
         "process_resident_memory_bytes",
         "process_open_fds",
         "process_start_time_seconds",

@@ -40,7 +40,7 @@ fn init_makes_a_network_and_tells_the_runtime() {
     without_network(&lab, "n1");
     let done = lab.ask("n1", &["init", "--preset", "canal", "--pool", "10.7.0.0/16"]);
     assert_eq!(done["networks"], serde_json::json!(["default"]), "{done}");
-    assert!(done["notes"].to_string().contains("conntrack"), "{done}");
+    assert!(done["notes"].to_string().contains("fast path"), "{done}");
     let list = lab.file("n1", "cni/net.d/10-tartan.conflist");
     assert_eq!(done["written"], serde_json::json!([list]), "{done}");
     // The configuration works as the runtime has it.

@@ -146,9 +146,10 @@ fn nodes_tell_each_other_of_their_pods() {
     let told = published(&lab);
     let web = told.values().find(|(_, value)| value["pod"] == "shop/web").unwrap();
     let addresses: Vec<String> = lab.addresses("shop/web").iter().map(ToString::to_string).collect();
+    let (labels, since) = (json!({"app": "web"}), web.1["sinceMs"].as_u64().unwrap());
     assert_eq!(
         web.1,
-        json!({"pod": "shop/web", "network": "default", "addresses": addresses, "labels": {"app": "web"}})
+        json!({"pod": "shop/web", "network": "default", "addresses": addresses, "labels": labels, "sinceMs": since})
     );
 
     // An agent that comes back writes nothing anew.

@@ -77,6 +77,8 @@ pub(crate) struct Filter {
     listener: nft::Listener,
     /// Cache of other programs' chains that filter forwarded packets. `None` if they must be read again.
     foreign: Option<Vec<ForeignChain>>,
+    /// They are read together with `foreign`.
+    flowtables: Vec<String>,
     /// True if other programs' tables may have changed since [`Kernel::foreign_limit`] read them.
     has_unread_limits: bool,
 }
@@ -90,6 +92,7 @@ impl Filter {
             policy: nft::Policy::open()?,
             listener,
             foreign: None,
+            flowtables: Vec::new(),
             has_unread_limits: true,
         })
     }
@@ -426,6 +429,7 @@ impl Kernel {
         self.receive_events();
         let Some(filter) = &mut self.filter else { return Ok(&[]) };
         if filter.foreign.is_none() {
+            filter.flowtables = filter.ruleset.flowtables()?;
             filter.foreign = Some(filter.ruleset.foreign_chains()?);
         }
         Ok(filter.foreign.as_deref().unwrap_or_default())
@@ -520,7 +524,8 @@ impl Kernel {
     /// # Errors
     /// Fails if nftables cannot be read.
     pub fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
-        self.filter.as_mut().map_or(Ok(Vec::new()), |filter| filter.ruleset.flowtables())
+        self.foreign_chains()?;
+        Ok(self.filter.as_ref().map(|filter| filter.flowtables.clone()).unwrap_or_default())
     }
 
     /// Returns true if the result of [`Kernel::foreign_limit`] may have changed.

@@ -2,7 +2,7 @@
 //!
 //! Each difference that is accepted here is listed in docs/guides/fast-path.md.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -13,6 +13,8 @@ use crate::host::Entry;
 
 /// The labs do not run at exactly the same time. The timeouts of [`super::cluster`] are much further apart than this.
 const MAX_TIMEOUT_DIFFERENCE: u32 = 30;
+/// After a stream on a half-closed connection, conntrack sometimes goes on waiting for an acknowledgement.
+const MAX_ACKNOWLEDGEMENT_DELAY: Duration = Duration::from_secs(2);
 /// Conntrack treats a UDP flow with replies as a stream once it is this old.
 const STREAM_AGE: u32 = 2;
 
@@ -57,8 +59,9 @@ pub(super) fn conntrack(players: &[Player; 2], step: Step, start: Instant) -> Ve
         let is_same = off.timeout.abs_diff(on.timeout) <= MAX_TIMEOUT_DIFFERENCE;
         if off.state.is_some() {
             // Accepted: a cached connection keeps its long timeout while conntrack would wait for an acknowledgement.
+            let waits = players[0].is_denied || start.elapsed() > MAX_ACKNOWLEDGEMENT_DELAY;
             let is_unacknowledged = off.timeout.abs_diff(UNACKNOWLEDGED_TIMEOUT) <= MAX_TIMEOUT_DIFFERENCE;
-            return is_same || players[0].is_denied && is_unacknowledged && on.timeout > off.timeout;
+            return is_same || waits && is_unacknowledged && on.timeout > off.timeout;
         }
         // Whether a flow became a stream is comparable only if its last packet was on the same side of that age in both labs.
         let ages = [off.age, on.age];

@@ -37,13 +37,13 @@ const OTHERS: usize = 3;
 const QUESTIONS: usize = 32;
 /// The loss of a path is measured only while fewer peers than this are in question, so that dead ones are still found quickly.
 const WATCHED: usize = 16;
-/// What an idle node may send by its uplink in a second besides probes, to the store and in the mesh.
+/// The most store and mesh traffic that an idle node sends on its uplink in a second.
 const IDLE_UPLINK: Sent = Sent { packets: 10, bytes: 2500 };
 /// Peers that are known to have traffic.
 const KNOWN_BUSY: usize = 256;
 /// How long a peer counts as one with traffic.
 const BUSY_FOR: Duration = Duration::from_secs(20);
-/// What the kernel itself may send through the tunnels in a second.
+/// The most traffic that the kernel itself sends through idle tunnels in a second.
 const IDLE_TUNNELS: Sent = Sent { packets: 4, bytes: 600 };
 /// How long the trace of a probe in a way's counter of use is told apart from traffic's.
 const TRACE: Duration = Duration::from_millis(100);

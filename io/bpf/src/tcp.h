@@ -21,7 +21,7 @@ enum { WINDOW_SLACK = 66000 };
 // Offsets in the TCP header.
 enum { SEQUENCE_AT = 4, FLAGS_AT = 12, CHECKSUM_AT = 16 };
 
-// What one end of a connection has sent.
+// The sequence numbers that one end of a connection has sent.
 struct side {
 	__u32 end; // the sequence number after its newest byte
 	__u32 ack; // its latest acknowledgement, even if that segment was outside the window

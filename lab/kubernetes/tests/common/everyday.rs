@@ -1,4 +1,4 @@
-//! What every cluster needs each day: ClusterIPs, NodePorts, host ports, DNS and webhooks.
+//! Checks the basic features of a cluster: ClusterIPs, NodePorts, host ports, DNS and webhooks.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What Tartan cannot prevent, it reports.
+//! Tartan reports the faults that it cannot prevent.
 
 use std::net::TcpStream;
 use std::time::Duration;

@@ -73,7 +73,7 @@ pub(super) enum Traffic {
     Reset(End),
 }
 
-/// What happens to the cluster.
+/// A change to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     /// Gives the Service another backend.

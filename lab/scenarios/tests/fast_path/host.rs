@@ -25,7 +25,7 @@ pub(crate) struct Host {
 /// A TCP or UDP entry of conntrack.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
-    /// The source and the destination of the original direction, and those of the reply.
+    /// The original source and destination, followed by the reply's source and destination.
     pub(crate) addresses: Vec<IpAddr>,
     /// The original destination and source ports.
     pub(crate) ports: [u16; 2],

@@ -3,7 +3,9 @@
 use serde_json::Value;
 use tartan_scenarios::{Lab, wait_until};
 
-use crate::{TOLD, assert_has, eventually, fault, log, on_n1, up, wait_for_pods, wait_for_states};
+use crate::{
+    TOLD, assert_has, eventually, fault, log, on_n1, up, wait_for_pods, wait_for_states, wait_for_states_on,
+};
 
 const FORWARD_CHAIN: &str =
     "add table inet other; add chain inet other c { type filter hook forward priority 0;";
@@ -69,6 +71,8 @@ fn a_real_packet_finds_a_dropped_port_and_explain_finds_a_foreign_route() {
 fn nothing_is_claimed_about_nodes_while_the_store_is_down() {
     let lab = up("--nodes 3 --pods 0 --store etcd");
     wait_for_states(&lab, ["healthy"; 3]);
+    // n1 lists its own state without the store, so only another node shows that n1 has published it.
+    wait_for_states_on(&lab, "n2", ["healthy"; 3]);
     let revision = || {
         let answer: Value = serde_json::from_str(&lab.etcdctl(&["get", "none", "-w", "json"])).unwrap();
         answer["header"]["revision"].as_u64().unwrap()

@@ -92,8 +92,13 @@ fn eventually(lab: &Lab, words: &str, code: i32, texts: &[&str]) -> Run {
 /// Waits until `n1` lists these states for all nodes. Other nodes publish theirs with a delay.
 #[track_caller]
 fn wait_for_states<const N: usize>(lab: &Lab, expected: [&str; N]) {
-    wait_until(&format!("the nodes are {expected:?}"), 3 * TOLD, || {
-        let nodes = on_n1(lab, "nodes -o json").json();
+    wait_for_states_on(lab, "n1", expected);
+}
+
+#[track_caller]
+fn wait_for_states_on<const N: usize>(lab: &Lab, viewer: &str, expected: [&str; N]) {
+    wait_until(&format!("{viewer} lists the nodes as {expected:?}"), 3 * TOLD, || {
+        let nodes = lab.verb(viewer, &["nodes", "-o", "json"]).json();
         nodes.as_array().unwrap().iter().map(|node| node["state"].as_str().unwrap()).eq(expected)
     });
 }

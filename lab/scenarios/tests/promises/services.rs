@@ -17,7 +17,7 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// As with kube-proxy, a node's own connections are masqueraded, and those of pods are not.
+    /// Adds rules like kube-proxy's, which masquerade connections from nodes but not from pods.
     pub(crate) fn add(lab: &Lab, number: u8, pod: &Pod) -> Service {
         let mut addresses = Vec::new();
         for target in &pod.addresses {

@@ -36,13 +36,15 @@ impl Pods {
         sweeper: &mut Sweeper,
         now: Instant,
     ) -> bool {
+        let waiting = self.released.len();
         for ReleasedDel { addresses, reply } in std::mem::take(&mut self.released) {
             self.answer_when_swept(addresses, reply, |it| {
                 sweeper.has_released(it, state, kernel.kernel_ref(), now)
             });
         }
         let dels = std::mem::take(&mut self.detaching);
-        let mut moved = !dels.is_empty();
+        // A sweep may have ended after an earlier DEL was checked. Its wakeup is then used up, so all are checked again.
+        let mut moved = !dels.is_empty() || self.released.len() < waiting;
         for DelInProgress { keys, reply } in dels {
             let endpoints = keys.iter().filter_map(|key| state.world().workloads.endpoint(key));
             let addresses: Vec<IpAddr> = endpoints.flat_map(|it| it.endpoint.addresses.clone()).collect();

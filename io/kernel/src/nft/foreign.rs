@@ -82,10 +82,6 @@ pub fn dropping_input_chains() -> Result<Vec<String>, KernelError> {
 
 /// Returns the flowtables of all tables, each as "family table flowtable". Tartan creates none.
 pub(super) fn flowtables(nft: &mut Nftables) -> Result<Vec<String>, KernelError> {
-    // From linux/netfilter/nf_tables.h.
-    const NFT_MSG_GETFLOWTABLE: u8 = 23;
-    const NFTA_FLOWTABLE_TABLE: u16 = 1;
-    const NFTA_FLOWTABLE_NAME: u16 = 2;
     let mut all = Vec::new();
     for (number, family) in FAMILIES {
         let name = |body: &[u8]| {

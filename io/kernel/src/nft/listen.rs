@@ -120,7 +120,7 @@ fn table_of(body: &[u8]) -> Option<&str> {
     wire::text(wire::find(body, NFTA_TABLE_NAME)?)
 }
 
-/// Returns true if a notification reports a change to another program's table, chain or rule, in any address family.
+/// Returns true if a notification reports a change to another program's table, chain, rule or flowtable.
 fn is_foreign(message: &rtnl::Message<'_>) -> bool {
     let Some(kind) = socket::kind_of(message) else { return false };
     let is_relevant = matches!(
@@ -131,6 +131,8 @@ fn is_foreign(message: &rtnl::Message<'_>) -> bool {
             | NFT_MSG_DELCHAIN
             | NFT_MSG_NEWRULE
             | NFT_MSG_DELRULE
+            | NFT_MSG_NEWFLOWTABLE
+            | NFT_MSG_DELFLOWTABLE
     );
     is_relevant && !socket::body(message).is_some_and(|body| elements::is_ours(body) || policy::is_ours(body))
 }

@@ -69,6 +69,11 @@ pub(crate) const NFT_MSG_NEWSETELEM: u8 = 12;
 pub(crate) const NFT_MSG_GETSETELEM: u8 = 13;
 pub(crate) const NFT_MSG_DELSETELEM: u8 = 14;
 pub(crate) const NFT_MSG_NEWGEN: u8 = 15;
+pub(crate) const NFT_MSG_NEWFLOWTABLE: u8 = 22;
+pub(crate) const NFT_MSG_GETFLOWTABLE: u8 = 23;
+pub(crate) const NFT_MSG_DELFLOWTABLE: u8 = 24;
+pub(crate) const NFTA_FLOWTABLE_TABLE: u16 = 1;
+pub(crate) const NFTA_FLOWTABLE_NAME: u16 = 2;
 
 // enum nft_list_attributes
 pub(crate) const NFTA_LIST_ELEM: u16 = 1;

@@ -72,8 +72,11 @@ pub(crate) fn assert_flowtables_are_reported(bed: &Testbed) {
         message().is_some_and(|it| it.contains("inet other"))
     });
     assert!(bed.lab.verb("n1", &["status"]).stdout.contains("past network policy"));
-    bed.n1.set_rules("inet", "");
+    bed.lab.on_node("n1", &["nft", "flush chain inet other c"]);
+    assert!(message().is_some());
+    bed.lab.on_node("n1", &["nft", "delete flowtable inet other f"]);
     wait_until("the warning ends", TIMEOUT, || message().is_none());
+    bed.n1.set_rules("inet", "");
 }
 
 /// Changes a limit of the whole machine.

@@ -17,6 +17,7 @@ use crate::testbed::service;
 pub(super) const FIRST_PORT: u16 = 7000;
 /// Conntrack's timeouts in seconds. No entry expires during a script, and the kinds of timeouts are far apart.
 pub(super) const UNACKNOWLEDGED_TIMEOUT: u32 = 1000;
+pub(super) const CLOSE_WAIT_TIMEOUT: u32 = 3600;
 const TIMEOUTS: [(&str, u32); 9] = [
     ("tcp_timeout_close", 200),
     ("tcp_timeout_time_wait", 400),
@@ -24,7 +25,7 @@ const TIMEOUTS: [(&str, u32); 9] = [
     ("tcp_timeout_fin_wait", 800),
     ("tcp_timeout_unacknowledged", UNACKNOWLEDGED_TIMEOUT),
     ("tcp_timeout_max_retrans", UNACKNOWLEDGED_TIMEOUT),
-    ("tcp_timeout_close_wait", 3600),
+    ("tcp_timeout_close_wait", CLOSE_WAIT_TIMEOUT),
     ("udp_timeout", 200),
     ("udp_timeout_stream", 400),
 ];

@@ -2,13 +2,14 @@
 //!
 //! Each difference that is accepted here is listed in docs/guides/fast-path.md.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::cluster::{FIRST_PORT, UNACKNOWLEDGED_TIMEOUT};
+use super::cluster::{CLOSE_WAIT_TIMEOUT, FIRST_PORT, UNACKNOWLEDGED_TIMEOUT};
 use super::player::Player;
-use super::script::Step;
+use super::script::{MTU, Step};
 use crate::host::Entry;
 
 /// The labs do not run at exactly the same time. The timeouts of [`super::cluster`] are much further apart than this.
@@ -23,11 +24,7 @@ pub(super) fn applications(players: &mut [Player; 2]) -> Vec<String> {
     players.iter_mut().flat_map(|player| &mut player.connections).for_each(|connection| connection.poll());
     let pairs = players[0].connections.iter().zip(&players[1].connections).enumerate();
     pairs
-        .filter(|(_, (off, on))| {
-            let [off, on] = [off, on].map(|connection| format!("{:?}", connection.received));
-            // Accepted: a segment outside the window of a closed connection's entry reaches the pod, which resets it.
-            off != on && off.replace("TimedOut", "ConnectionReset") != on
-        })
+        .filter(|(_, (off, on))| off.received != on.received)
         .map(|(slot, (off, on))| {
             format!("slot {slot} received\n  off: {:?}\n  on:  {:?}", off.received, on.received)
         })
@@ -53,13 +50,32 @@ fn entries(player: &Player, node: usize) -> Vec<(usize, String, Entry)> {
     all
 }
 
-/// Returns the differences in both nodes' conntrack tables after a step that began at `start`.
-pub(super) fn conntrack(players: &[Player; 2], step: Step, start: Instant) -> Vec<String> {
-    let have_same_timeout = |slot: usize, off: &Entry, on: &Entry| {
+/// Returns true if a node has the entry of a closed connection for this slot.
+pub(super) fn has_closed_entry(player: &Player, slot: usize) -> bool {
+    let is_closed =
+        |entry: &Entry| matches!(entry.state.as_deref(), Some("CLOSE" | "TIME_WAIT" | "LAST_ACK"));
+    (0..2).flat_map(|node| entries(player, node)).any(|it| it.0 == slot && is_closed(&it.2))
+}
+
+/// Returns the differences in both nodes' conntrack tables after a step that began at `start`. `comparable` has the UDP slots whose
+/// timeouts an earlier call for this step could compare, so that a difference does not vanish when the entries grow older.
+pub(super) fn conntrack(
+    players: &[Player; 2],
+    step: Step,
+    start: Instant,
+    comparable: &mut BTreeSet<(usize, usize)>,
+) -> Vec<String> {
+    let mut have_same_timeout = |node: usize, slot: usize, off: &Entry, on: &Entry| {
         let is_same = off.timeout.abs_diff(on.timeout) <= MAX_TIMEOUT_DIFFERENCE;
-        if off.state.is_some() {
+        if let Some(state) = off.state.as_deref() {
             // Accepted: a cached connection keeps its long timeout while conntrack would wait for an acknowledgement.
-            let waits = players[0].is_denied || start.elapsed() > MAX_ACKNOWLEDGEMENT_DELAY;
+            let waits = match state {
+                "ESTABLISHED" => players[0].is_denied,
+                "CLOSE_WAIT" => {
+                    start.elapsed() > MAX_ACKNOWLEDGEMENT_DELAY && on.timeout <= CLOSE_WAIT_TIMEOUT
+                }
+                _ => false,
+            };
             let is_unacknowledged = off.timeout.abs_diff(UNACKNOWLEDGED_TIMEOUT) <= MAX_TIMEOUT_DIFFERENCE;
             return is_same || waits && is_unacknowledged && on.timeout > off.timeout;
         }
@@ -68,8 +84,10 @@ pub(super) fn conntrack(players: &[Player; 2], step: Step, start: Instant) -> Ve
         let is_old = matches!(step, Step::Traffic(used, _) if used == slot)
             && ages.iter().all(|age| *age > STREAM_AGE + start.elapsed().as_secs() as u32)
             && [off, on].iter().any(|entry| entry.timeout.is_multiple_of(200) || entry.timeout % 200 == 199);
-        let is_comparable = !off.is_replied || is_old || ages.iter().all(|age| *age < STREAM_AGE - 1);
-        !is_comparable || is_same && off.is_assured == on.is_assured
+        if !off.is_replied || is_old || ages.iter().all(|age| *age < STREAM_AGE - 1) {
+            comparable.insert((node, slot));
+        }
+        !comparable.contains(&(node, slot)) || is_same && off.is_assured == on.is_assured
     };
     let mut differences = Vec::new();
     for node in 0..2 {
@@ -80,7 +98,7 @@ pub(super) fn conntrack(players: &[Player; 2], step: Step, start: Instant) -> Ve
                 && off
                     .iter()
                     .zip(&on)
-                    .all(|(off, on)| off.1 == on.1 && have_same_timeout(slot, &off.2, &on.2));
+                    .all(|(off, on)| off.1 == on.1 && have_same_timeout(node, slot, &off.2, &on.2));
             let [off, on] = [off, on].map(|all| {
                 all.iter().map(|it| format!("{} {} s", it.1, it.2.timeout)).collect::<Vec<_>>().join("; ")
             });
@@ -98,12 +116,25 @@ fn records(flows: &[Value], port: u16) -> Vec<(Value, [Option<u64>; 2])> {
     let describe = |flow: &Value| {
         let [source, destination] =
             ["source", "destination"].map(|end| json!([flow[end]["kind"], flow[end]["pod"]]));
-        let is_open = flow["end"].is_null() && flow["verdict"] != "denied";
-        let text = json!([flow["protocol"], source, destination, flow["verdict"], flow["path"], is_open]);
+        if flow["verdict"] == "denied" {
+            // With either setting, the log can swap the ends of a packet that was denied just before the policy changed.
+            let ends = BTreeSet::from([source.to_string(), destination.to_string()]);
+            return (json!([flow["protocol"], ends, "denied", flow["path"]]), [None; 2]);
+        }
+        let text = json!([
+            flow["protocol"],
+            source,
+            destination,
+            flow["verdict"],
+            flow["path"],
+            flow["end"].is_null()
+        ]);
         (text, ["bytes_sent", "bytes_received"].map(|field| flow[field].as_u64()))
     };
     let has_port = |flow: &&Value| flow["destination"]["port"] == port || flow["source"]["port"] == port;
-    flows.iter().filter(has_port).map(describe).collect()
+    let mut all: Vec<_> = flows.iter().filter(has_port).map(describe).collect();
+    all.dedup_by(|one, other| one == other && one.0[2] == "denied");
+    all
 }
 
 /// Returns the differences in the flow log.
@@ -113,9 +144,8 @@ pub(super) fn flow_log(players: &[Player; 2]) -> Vec<String> {
         let [off, on] = flows.each_ref().map(|flows| records(flows, FIRST_PORT + slot as u16));
         let is_same = off.len() == on.len()
             && off.iter().zip(&on).all(|(off, on)| {
-                let mut bytes = off.1.into_iter().zip(on.1);
-                off.0 == on.0
-                    && bytes.all(|(one, other)| one == other || off.0[0] == "tcp" && are_close(one, other))
+                let is_stall = players[0].connections[slot].has_retransmitted && off.1[1] < Some(MTU as u64);
+                off.0 == on.0 && (off.1 == on.1 || off.0[0] == "tcp" && (is_stall || are_close(off.1, on.1)))
             });
         let [off, on] = [off, on]
             .map(|all| all.iter().map(|it| format!("\n    {} {:?}", it.0, it.1)).collect::<String>());
@@ -125,6 +155,7 @@ pub(super) fn flow_log(players: &[Player; 2]) -> Vec<String> {
 }
 
 /// TCP's byte counts include headers. The number of segments and acknowledgements depends on timing, also without the fast path.
-fn are_close(one: Option<u64>, other: Option<u64>) -> bool {
-    one.zip(other).is_some_and(|(one, other)| one.abs_diff(other) <= one / 10 + 20_000)
+fn are_close(one: [Option<u64>; 2], other: [Option<u64>; 2]) -> bool {
+    let slack = one.iter().flatten().sum::<u64>() / 10 + u64::try_from(2 * MTU).unwrap();
+    one.into_iter().zip(other).all(|(one, other)| one.zip(other).is_some_and(|(a, b)| a.abs_diff(b) <= slack))
 }

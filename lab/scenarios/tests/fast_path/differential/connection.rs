@@ -55,6 +55,8 @@ pub(super) struct Connection {
     expected: usize,
     /// True if the latest traffic has timed out.
     pub(super) has_stalled: bool,
+    /// True after a stall that the other lab did not have, so that their byte counts differ.
+    pub(super) has_retransmitted: bool,
     /// By the name of the receiving host.
     pub(super) received: BTreeMap<String, Received>,
 }
@@ -95,7 +97,7 @@ impl Open {
                 }
                 Ok(length) => {
                     received.bytes += length;
-                    // The guide allows datagrams to be reordered.
+                    // Datagrams can be reordered on the kernel's path too, so their order is not compared.
                     received.digest = if is_tcp {
                         digest(received.digest, &buffer[..length])
                     } else {
@@ -121,6 +123,7 @@ impl Connection {
             server: None,
             expected: 0,
             has_stalled: false,
+            has_retransmitted: false,
             received,
         }
     }
@@ -247,6 +250,14 @@ impl Connection {
         } else if self.ends().filter(|end| end.is_shut_down).count() == 2 {
             (self.client, self.server) = (None, None);
         }
+    }
+
+    /// Records that the latest traffic ended with a reset instead of a timeout.
+    pub(super) fn count_stall_as_reset(&mut self) {
+        let events = &mut self.received.get_mut(&self.client_host.name).unwrap().events;
+        let stall = events.last_mut().unwrap();
+        *stall = stall.replace("TimedOut", "ConnectionReset");
+        self.has_retransmitted = true;
     }
 
     /// `is_denied` is true while the policy may drop the packets.

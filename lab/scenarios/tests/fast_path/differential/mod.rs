@@ -7,6 +7,7 @@ mod player;
 mod script;
 pub(crate) mod stray;
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -51,13 +52,20 @@ fn play(script: &Script) -> Result<[Player; 2], String> {
         // Accepted: the kernel has dropped segments outside the window of a closed connection's entry, which the fast path passed.
         if let Step::Traffic(slot, _) = *step
             && players[0].connections[slot].has_stalled
+            && compare::has_closed_entry(&players[0], slot)
         {
+            if !players[1].connections[slot].has_stalled {
+                players[0].connections[slot].count_stall_as_reset();
+            }
             for (player, node) in players.iter().flat_map(|player| [(player, 0), (player, 1)]) {
                 player.cluster.forget(node, slot, script.slots[slot]);
             }
         }
-        let find =
-            || [compare::applications(&mut players), compare::conntrack(&players, *step, start)].concat();
+        let mut comparable = BTreeSet::new();
+        let find = || {
+            let received = compare::applications(&mut players);
+            [received, compare::conntrack(&players, *step, start, &mut comparable)].concat()
+        };
         check(&script.steps[..=number], lasting(find))?;
     }
     check(&script.steps, lasting(|| compare::flow_log(&players)))?;

@@ -190,12 +190,17 @@ impl Generator {
     }
 
     /// Returns true if conntrack may have picked up the slot's connection in the middle. It then accepts a stray FIN or reset.
-    /// Accepted: the fast path may not.
+    /// After a reset from the server, the next connection reuses that entry (`nf_conntrack_tcp_packet`). Accepted: the fast path may
+    /// stop such segments.
     fn is_unchecked(&self, slot: usize) -> bool {
-        self.script
-            .steps
-            .iter()
-            .any(|step| matches!(step, Step::Change(Change::Forget { slot: it, .. }) if *it == slot))
+        let latest = self.script.steps.iter().rev().find_map(|step| match *step {
+            Step::Change(Change::Forget { slot: it, .. }) if it == slot => Some(true),
+            Step::Traffic(it, Traffic::Reset(End::Client) | Traffic::Shutdown(_)) if it == slot => {
+                Some(false)
+            }
+            _ => None,
+        });
+        latest == Some(true)
     }
 
     /// Adds steps after which no packet awaits a retransmission, because its time would differ between two labs.

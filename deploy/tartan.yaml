@@ -35,6 +35,14 @@ rules:
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [get, list, watch]
+# To refuse pools that overlap the Services' range.
+- apiGroups: [networking.k8s.io]
+  resources: [servicecidrs]
+  verbs: [get, list, watch]
+# To stay out of the blocks of nodes that still run Calico.
+- apiGroups: [crd.projectcalico.org]
+  resources: [blockaffinities]
+  verbs: [get, list, watch]
 - apiGroups: [policy.networking.k8s.io]
   resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies]
   verbs: [get, list, watch]
@@ -258,9 +266,9 @@ spec:
         command: [tartand]
         env:
         - name: TARTAN_NODE_NAME
-          valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
         - name: TARTAN_NODE_IP
-          valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+          valueFrom: {fieldRef: {apiVersion: v1, fieldPath: status.hostIP}}
         - {name: TARTAN_HOST_CNI_BIN_DIR, value: "/opt/cni/bin" }
         - {name: TARTAN_HOST_CNI_CONF_DIR, value: "/etc/cni/net.d" }
         - {name: TARTAN_MANIFEST_NETWORK, value: /etc/tartan/network.yaml}

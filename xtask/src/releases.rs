@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use crate::target::{PROGRAMS, Target};
 use crate::{dist, machine, run};
 
-/// Builds what the cache lacks: the programs of release 0.1.0, and the Debian package of commit 54023dff.
+/// Builds what the cache lacks: the programs of release 0.1.0 and of commit 24696540, and the Debian package of commit 54023dff.
 ///
 /// # Errors
 /// Fails if a commit cannot be checked out or built.
@@ -22,12 +22,14 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         let package = format!("target/dist/tartan_0.1.0_{}.deb", Target::NATIVE.name());
         dist::copy(&source.join(package), &to.join("tartan.deb"), 0o644)
     })?;
-    build_once(root, "0.1.0", "1dd1ae1", |source, to| {
-        build(source, "release")?;
-        PROGRAMS.iter().try_for_each(|program| {
-            dist::copy(&source.join("target/release").join(program), &to.join(program), 0o755)
-        })
-    })
+    for (name, commit, profile) in [("0.1.0", "1dd1ae1", "release"), ("24696540", "24696540", "try")] {
+        build_once(root, name, commit, |source, to| {
+            build(source, profile)?;
+            let built = source.join("target").join(profile);
+            PROGRAMS.iter().try_for_each(|program| dist::copy(&built.join(program), &to.join(program), 0o755))
+        })?;
+    }
+    Ok(())
 }
 
 /// Checks out a commit and calls `fill(source, output)`, unless the cache already has the entry `name`.

@@ -23,6 +23,16 @@ struct Socket {
     socket: String,
 }
 
+#[derive(Deserialize)]
+struct Pause {
+    paused: bool,
+}
+
+/// Returns true if a migration has put the plugin into another network's configuration, only to refuse new pods.
+pub(crate) fn is_paused(text: &[u8]) -> bool {
+    from_json::<Pause>(text).is_ok_and(|config| config.paused)
+}
+
 /// Reads all of the configuration, but not more than one may have.
 pub(crate) fn read(input: impl Read) -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();

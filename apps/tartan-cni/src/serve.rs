@@ -20,6 +20,11 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Does what the runtime asks for.
 pub(crate) fn command(environment: &Environment, text: &[u8], deadline: Instant) -> Served {
     match environment.command()? {
+        "ADD" if config::is_paused(text) => Err(Failure::new(
+            code::TRY_AGAIN,
+            "this node is migrating to Tartan; if that has stopped, run `kubectl tartan migrate` again",
+        )),
+        "DEL" | "CHECK" | "GC" | "STATUS" if config::is_paused(text) => Ok(None),
         "ADD" => add(environment, text, deadline),
         "DEL" => del(environment, text, deadline),
         "CHECK" => check(environment, text, deadline),

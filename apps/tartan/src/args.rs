@@ -1,6 +1,7 @@
 //! What can be typed.
 
 mod flows;
+mod migrate;
 mod policy;
 mod setup;
 
@@ -14,6 +15,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use tartan_model::{AddressError, Cidr, Name, NetworkName, NodeName};
 use tartan_objects::label::LabelChange;
+use tartan_objects::network::Preset;
 use tartan_objects::object::ObjectKind;
 
 use crate::get::Listing;
@@ -23,9 +25,10 @@ use crate::lab::Lab;
 use crate::mesh::{EncryptionVerb, MeshVerb};
 use crate::output::Output;
 use crate::suggest::did_you_mean;
-use crate::usage::Usage;
+use crate::usage::{Usage, preset};
 
 pub(crate) use flows::{FlowsArgs, SuggestArgs, UiArgs, UnusedArgs};
+pub(crate) use migrate::Migrate;
 pub(crate) use policy::{ExplainArgs, Offline, PlanArgs, PolicyVerb, icmp};
 pub(crate) use setup::{Init, Join, NetworkVerb, SetupPlaces};
 
@@ -277,6 +280,8 @@ Examples:
         #[command(subcommand)]
         verb: ImportVerb,
     },
+    /// Move Kubernetes nodes from flannel or Canal to Tartan, or back
+    Migrate(Migrate),
     /// Label nodes, or remove them from the cluster
     #[command(after_help = "Examples:\n  tartan node label n1 rack=r1\n  tartan node leave")]
     Node {
@@ -296,7 +301,9 @@ Examples:
   # probe every other node now: IPv4 and IPv6, small and full-size packets
   tartan check connectivity
   # only these nodes
-  tartan check connectivity n2 n3")]
+  tartan check connectivity n2 n3
+  # before the installation
+  tartan check kernel")]
     Check {
         #[command(subcommand)]
         what: Option<Check>,
@@ -346,6 +353,13 @@ The package installs these scripts.")]
     /// Serve the agent's metrics to authorized clients
     #[command(hide = true)]
     ServeMetrics(ServeMetrics),
+    /// Run a step of a migration on this node
+    #[command(hide = true)]
+    PreviousNetwork {
+        /// The step
+        #[command(subcommand)]
+        step: crate::previous_network::Step,
+    },
     /// Pass a request from standard input to the agent
     #[command(hide = true)]
     Relay,
@@ -528,6 +542,13 @@ pub(crate) enum Check {
         #[arg(value_name = "NODE")]
         nodes: Vec<NodeName>,
     },
+    /// Test whether this machine's kernel has the features that Tartan uses; needs root, but no agent
+    #[command(after_help = "Example:\n  tartan check kernel --preset canal")]
+    Kernel {
+        /// Require only the features of this preset [default: those of all presets]
+        #[arg(long, value_parser = preset)]
+        preset: Option<Preset>,
+    },
 }
 
 impl Shared {
@@ -544,6 +565,12 @@ impl Shared {
         let instead = match verb {
             Verb::Init(_) | Verb::Join(_) => {
                 "in Kubernetes, set up the nodes by applying the output of kubectl tartan manifest"
+            }
+            Verb::Check { what: Some(Check::Kernel { .. }) } => {
+                "this command tests the machine that it runs on: run `tartan check kernel` on a node, or in a privileged pod there"
+            }
+            Verb::Migrate(_) if self.node.is_some() => {
+                "name the nodes without --node: kubectl tartan migrate NODE..."
             }
             Verb::Network { .. } => "write a ClusterNetwork, and apply it with kubectl",
             Verb::Mesh { verb: MeshVerb::Rotate } | Verb::Encryption { verb: EncryptionVerb::Rotate } => {

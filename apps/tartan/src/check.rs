@@ -1,5 +1,7 @@
 //! `tartan check`: whether this node, or the ways to its peers, are as they should be.
 
+pub(crate) mod kernel;
+
 use std::path::Path;
 
 use anyhow::Result;

@@ -5,7 +5,7 @@ use clap::{Command, CommandFactory};
 use crate::args::Cli;
 
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Set up", &["init", "join", "network", "manifest", "import", "lab", "uninstall"]),
+    ("Set up", &["init", "join", "network", "manifest", "import", "migrate", "lab", "uninstall"]),
     ("Troubleshoot", &["status", "check", "explain", "denied", "flows", "ui", "bundle"]),
     ("Inspect", &["nodes", "peers", "pods", "endpoints", "ipam", "routes", "macs", "bgp"]),
     ("Configure", &["get", "plan", "apply", "delete", "policy", "node", "mesh", "encryption"]),

@@ -82,3 +82,8 @@ pub(crate) fn text<'a>(object: &'a Value, pointer: &str) -> Option<&'a str> {
 pub(crate) fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
     object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
+
+/// Returns an object's status condition `Ready`.
+pub(crate) fn ready_condition(object: &Value) -> Option<&Value> {
+    items(object, "/status/conditions").find(|condition| text(condition, "/type") == Some("Ready"))
+}

@@ -4,6 +4,7 @@
 mod chart;
 mod cluster_pools;
 mod first_network;
+mod helm_history;
 mod install_cni;
 mod manifest;
 mod metrics;
@@ -15,8 +16,9 @@ mod reference;
 mod schemas;
 mod template;
 mod values;
+mod verdict;
 
 pub(crate) use first_network::{CreateNetwork, create_network};
-pub(crate) use install_cni::{InstallCni, install_cni};
+pub(crate) use install_cni::{InstallCni, install_cni, install_plugin};
 pub(crate) use manifest::{Manifest, print_manifest};
 pub(crate) use metrics::{ServeMetrics, serve_metrics};

@@ -30,6 +30,7 @@ mod older_agent;
 mod output;
 mod pages;
 mod policy;
+mod previous_network;
 mod prompt;
 mod router;
 mod secrets;

@@ -41,9 +41,30 @@ impl SshHost {
     /// Fails if `ssh` or the agent does not answer.
     pub(crate) fn call(&self, request: &Request) -> Result<Answer> {
         let line = serde_json::to_string(request).context("cannot write the request as JSON")? + "\n";
-        let mut command = Command::new("ssh");
-        command.args(OPTIONS).args([&self.0, "tartan", "relay"]);
-        let output = subprocess::output(&mut command, line.as_bytes(), "ssh")?;
+        let run = |words: &[&str]| {
+            subprocess::output(
+                Command::new("ssh").args(OPTIONS).arg(&self.0).args(words),
+                line.as_bytes(),
+                "ssh",
+            )
+        };
+        let output = match run(&["tartan", "relay"]) {
+            // The agent's socket belongs to root, and many hosts refuse root logins.
+            Err(failure)
+                if failure.message.contains("cannot reach the agent")
+                    && failure.message.contains("Permission denied") =>
+            {
+                let advice = |failure: Failure| Failure {
+                    message: format!(
+                        "{}; log in as root, or allow `sudo tartan relay` without a password",
+                        failure.message
+                    ),
+                    ..failure
+                };
+                run(&["sudo", "-n", "tartan", "relay"]).map_err(advice)?
+            }
+            output => output?,
+        };
         // A login script may print other lines first.
         let answer = output.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
         let unexpected = |_| Failure {

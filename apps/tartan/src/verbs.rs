@@ -27,7 +27,7 @@ use crate::table::{self, Rows};
 use crate::usage::Usage;
 use crate::{
     apply, bundle, check, cluster, delete, explain, files, flows, get, import, kubernetes, lab, mesh, node,
-    pages, policy, router, setup, ui, uninstall,
+    pages, policy, previous_network, router, setup, ui, uninstall,
 };
 
 /// How often `denied -f` looks.
@@ -163,6 +163,11 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
                 None => uninstall::run(&shared, &args),
             };
         }
+        Verb::Migrate(args) => {
+            let no_cluster = || Usage("this command is for Kubernetes: run kubectl tartan migrate".into());
+            return cluster::migrate(shared.cluster.as_ref().ok_or_else(no_cluster)?, &shared, &args);
+        }
+        Verb::PreviousNetwork { step } => previous_network::run(&step)?,
         Verb::Manifest(args) => kubernetes::print_manifest(shared.output, &args)?,
         Verb::Import { verb } => import::run(shared.output, &verb)?,
         Verb::Node { verb: NodeVerb::Label { name, changes } } => {
@@ -179,6 +184,11 @@ pub(crate) fn run(cli: Cli, commit: &str) -> Result<ExitCode> {
         }
         Verb::Check { what: Some(Check::Connectivity { nodes }) } => {
             return findings(&shared, |agent| check::connectivity(agent, nodes.clone()));
+        }
+        Verb::Check { what: Some(Check::Kernel { preset }) } => {
+            let rows = check::kernel::test(preset)?;
+            show(&shared, &rows, || table::render(&rows))?;
+            return Ok(code(rows.iter().all(|row| row.problem().is_none())));
         }
         Verb::Bundle { file, config, log } => bundle(&shared, &file, config, log)?,
         Verb::Completion { shell } => pages::completion(shell)?,
@@ -413,7 +423,8 @@ fn is_of_one(a: &DeniedRow, b: &DeniedRow) -> bool {
 /// A question about the state, so its exit code answers it.
 fn status(shared: &Shared) -> Result<ExitCode> {
     if let Some(cluster) = shared.all_nodes() {
-        let answers = cluster.ask_all(|agent| agent.ask::<Status>(&Request::Status))?;
+        let mut answers = cluster.ask_all(|agent| agent.ask::<Status>(&Request::Status))?;
+        answers.add_published_health(cluster);
         match shared.output {
             Output::Json => print(&json(&answers.with_missing())?)?,
             Output::Table | Output::Wide | Output::Yaml => {

@@ -149,7 +149,7 @@ impl<K: NodeKernel> Agent<K> {
             pods,
             proxies: Proxies::new(parts.authorizer),
             names,
-            cluster: ClusterSync::new(parts.cluster),
+            cluster: ClusterSync::new(parts.cluster, parts.installation.clone()),
             prober,
             health: HealthPublisher::new(now),
             tunnel: Tunnel::new(parts.tunnel, now),
@@ -264,6 +264,7 @@ impl<K: NodeKernel> Agent<K> {
         let mut timer = TickTimer::start();
         self.state.end_rests(now);
         let queries = self.take_events(now);
+        self.cluster.review_held(&mut self.state, now);
         timer.lap("events");
         self.kernel.poll_events(&mut self.state, now);
         self.refresh(&queries, now);

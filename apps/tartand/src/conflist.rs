@@ -3,10 +3,11 @@
 //! With this file the node becomes ready for pods, so the agent writes it when it can serve them. It stays when the agent ends,
 //! because runtimes delete no pod without it.
 
+use std::convert::Infallible;
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
-use std::thread::{self, sleep};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -16,37 +17,73 @@ use tartan_api::rpc::{Answer, Request};
 use tartan_model::NetworkName;
 use tracing::{info, warn};
 
+use crate::installation::Installation;
+
 /// The ClusterNetwork of pods that name none.
 const NETWORK: &str = "default";
 /// How often the agent is asked whether it is ready.
 const LOOK: Duration = Duration::from_millis(200);
 /// How long it may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait before a file is written again that could not be.
-const REST: Duration = Duration::from_secs(10);
+/// How often the file is checked once it was written.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Writes the file as soon as the agent at this socket could serve an ADD.
+/// Writes the file as soon as the agent at this socket could serve an ADD, and restores it when it is deleted or damaged. The
+/// thread ends when the result is dropped.
 ///
 /// # Errors
 /// When there is no thread for it.
-pub fn write_when_ready(folder: PathBuf, socket: PathBuf) -> anyhow::Result<()> {
+pub fn keep_written(
+    folder: PathBuf,
+    socket: PathBuf,
+    installation: Installation,
+) -> anyhow::Result<Sender<Infallible>> {
     let network: NetworkName = NETWORK.parse()?;
+    let (running, stopped) = channel();
     let run = move || {
-        let path = folder.join(FILE);
+        let (path, wait) =
+            (folder.join(FILE), |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout));
         // A file of an earlier release is upgraded at once: the node is ready already, and must stay so.
         while !path.exists() && !is_ready(&socket, &network) {
-            sleep(LOOK);
+            if !wait(LOOK) {
+                return;
+            }
         }
         let mut entry = conflist::entry(NETWORK, &socket);
         entry.insert("alwaysReady".into(), true.into());
-        while let Err(error) = write(&path, entry.clone()) {
-            warn!("cannot write {}, so no pod can start: {error}", path.display());
-            sleep(REST);
+        // The last intact file has the plugins that others have chained to Tartan's.
+        let (mut intact, mut is_first) = (Value::Null, true);
+        loop {
+            let found: Value =
+                fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+            intact = match has_own_entry(&found) {
+                true if !is_first => found.clone(),
+                true => with_entry(&found, entry.clone()),
+                false if intact.is_null() => conflist::list(entry.clone()),
+                false => intact,
+            };
+            // containerd could read half of a file that is written in place, and overlooks one that is moved in from elsewhere.
+            let written = (intact != found)
+                .then(|| tartan_files::replace(&path, format!("{intact:#}\n").as_bytes(), 0o644));
+            let failure =
+                written.as_ref().and_then(|outcome| outcome.as_ref().err()).map(ToString::to_string);
+            match (installation.set_write_failure(failure.clone()), failure) {
+                (true, Some(error)) => warn!("cannot write {}, so no pod can start: {error}", path.display()),
+                (_, None) if std::mem::take(&mut is_first) => {
+                    info!("container runtimes are configured by {}", path.display())
+                }
+                (_, None) if written.is_some() => {
+                    warn!("restored {}, which was deleted or damaged", path.display())
+                }
+                _ => {}
+            }
+            if !wait(CHECK_INTERVAL) {
+                return;
+            }
         }
-        info!("container runtimes are configured by {}", path.display());
     };
     thread::Builder::new().name("conflist".into()).spawn(run).context("cannot start a thread")?;
-    Ok(())
+    Ok(running)
 }
 
 fn is_ready(socket: &Path, network: &NetworkName) -> bool {
@@ -54,22 +91,23 @@ fn is_ready(socket: &Path, network: &NetworkName) -> bool {
     matches!(tartan_rpc::call(socket, &request, None, TIMEOUT), Ok(Answer::Ok(_)))
 }
 
-/// Writes Tartan's entry. Plugins that others have chained to it, such as Istio's, stay.
-fn write(path: &Path, entry: Map<String, Value>) -> io::Result<()> {
-    let old: Value =
-        fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-    let mut new = old.clone();
+fn is_own(plugin: &Value) -> bool {
+    plugin.get("type").is_some_and(|name| name == PLUGIN)
+}
+
+fn has_own_entry(list: &Value) -> bool {
+    list.get("plugins").and_then(Value::as_array).is_some_and(|plugins| plugins.iter().any(is_own))
+}
+
+/// Returns a list with Tartan's current entry. Plugins that others have chained to it, such as Istio's, stay.
+fn with_entry(list: &Value, entry: Map<String, Value>) -> Value {
+    let mut new = list.clone();
     let plugins = new.get_mut("plugins").and_then(Value::as_array_mut).filter(|plugins| plugins.len() > 1);
-    let is_own = |plugin: &&mut Value| plugin.get("type").is_some_and(|name| name == PLUGIN);
-    match plugins.into_iter().flatten().find(is_own) {
+    match plugins.into_iter().flatten().find(|plugin| is_own(plugin)) {
         Some(own) => *own = entry.into(),
         None => new = conflist::list(entry),
     }
-    if new == old {
-        return Ok(());
-    }
-    // containerd could read half of a file that is written in place, and overlooks one that is moved in from elsewhere.
-    tartan_files::replace(path, format!("{new:#}\n").as_bytes(), 0o644)
+    new
 }
 
 #[cfg(test)]
@@ -77,6 +115,7 @@ mod tests {
     use std::os::fd::OwnedFd;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::thread::sleep;
     use std::time::Instant;
 
     use tartan_api::rpc::{Failure, FailureCode};
@@ -110,7 +149,7 @@ mod tests {
         let late = Late { file: file.clone(), asked: AtomicUsize::new(0), too_early: AtomicUsize::new(0) };
         let late = Arc::new(late);
         let _serving = Server::bind(&socket).unwrap().serve(late.clone()).unwrap();
-        write_when_ready(net.clone(), socket).unwrap();
+        let _running = keep_written(net.clone(), socket, Installation::default()).unwrap();
         let until = Instant::now() + Duration::from_secs(30);
         while !file.exists() {
             assert!(Instant::now() < until, "no file after {} answers", late.asked.load(Ordering::SeqCst));
@@ -122,8 +161,17 @@ mod tests {
         assert_eq!(fs::read_dir(net).unwrap().count(), 1);
     }
 
+    #[track_caller]
+    fn wait_until(is_done: impl Fn() -> bool) {
+        let until = Instant::now() + Duration::from_secs(30);
+        while !is_done() {
+            assert!(Instant::now() < until);
+            sleep(Duration::from_millis(10));
+        }
+    }
+
     #[test]
-    fn chained_plugins_and_keys_of_the_list_stay() {
+    fn an_old_file_is_upgraded_and_a_deleted_one_is_restored_with_its_chained_plugins() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(FILE);
         let list = |own: Value| {
@@ -131,23 +179,25 @@ mod tests {
             serde_json::json!({"cniVersion": "0.4.0", "name": "tartan", "plugins": plugins})
         };
         fs::write(&path, list(serde_json::json!({"type": PLUGIN, "socket": "/old"})).to_string()).unwrap();
-        let entry = conflist::entry(NETWORK, Path::new("/new"));
-        write(&path, entry.clone()).unwrap();
-        assert_eq!(serde_json::from_slice::<Value>(&fs::read(&path).unwrap()).unwrap(), list(entry.into()));
+        let _running = keep_written(folder.path().into(), "/new".into(), Installation::default()).unwrap();
+        let mut entry = conflist::entry(NETWORK, Path::new("/new"));
+        entry.insert("alwaysReady".into(), true.into());
+        let expected = format!("{:#}\n", list(entry.into()));
+        let is_written = || fs::read_to_string(&path).is_ok_and(|text| text == expected);
+        wait_until(is_written);
+        fs::remove_file(&path).unwrap();
+        wait_until(is_written);
     }
 
     #[test]
-    fn an_old_file_is_replaced_and_an_equal_one_is_not_touched() {
-        use std::os::unix::fs::MetadataExt;
+    fn a_file_that_cannot_be_written_is_reported() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(FILE);
-        fs::write(&path, "{}").unwrap();
-        let inode = || fs::metadata(&path).unwrap().ino();
-        let old = inode();
-        write(&path, conflist::entry(NETWORK, Path::new("/s"))).unwrap();
-        let new = inode();
-        assert_ne!(new, old);
-        write(&path, conflist::entry(NETWORK, Path::new("/s"))).unwrap();
-        assert_eq!(inode(), new);
+        fs::create_dir(folder.path().join(FILE)).unwrap();
+        let installation = Installation::with_configs(folder.path());
+        let _running = keep_written(folder.path().into(), "/s".into(), installation.clone()).unwrap();
+        wait_until(|| installation.unwritten_config().is_some());
+        fs::remove_dir(folder.path().join(FILE)).unwrap();
+        wait_until(|| installation.unwritten_config().is_none());
+        assert!(folder.path().join(FILE).is_file());
     }
 }

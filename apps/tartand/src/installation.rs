@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -10,7 +11,7 @@ use tartan_model::{Port, SleeveEnd};
 use tartan_objects::network::Settings;
 use tracing::warn;
 
-use crate::config::Config;
+use crate::config::{Config, Guards};
 
 /// Where the manifest mounts the node's directory of CNI plugins.
 const PLUGINS: &str = "/opt/cni/bin";
@@ -26,6 +27,10 @@ pub struct Installation {
     settings: Settings,
     password_file: PathBuf,
     sleeve_port: Option<Port>,
+    /// True if the kernel's lockdown forbids the BPF guards that the configuration asks for.
+    is_locked_down: bool,
+    /// Why Tartan's configuration cannot be written. Clones share it.
+    write_failure: Arc<Mutex<Option<String>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -53,12 +58,25 @@ impl Installation {
         };
         let settings = manifest.manifest_network.as_deref().and_then(read).unwrap_or_default();
         let (password_file, sleeve_port) = (config.password_file.clone(), Some(config.sleeve_port));
-        Installation { configs, plugins, settings, password_file, sleeve_port }
+        let is_locked_down = config.guards == Guards::Bpf && tartan_kernel::is_locked_down();
+        Installation {
+            configs,
+            plugins,
+            settings,
+            password_file,
+            sleeve_port,
+            is_locked_down,
+            write_failure: Arc::default(),
+        }
     }
 
     /// Returns true if the password file exists and is not empty. The tunnel reads it only while a network needs it.
     pub(crate) fn has_password(&self) -> bool {
         fs::metadata(&self.password_file).is_ok_and(|file| file.len() > 0)
+    }
+
+    pub(crate) fn is_locked_down(&self) -> bool {
+        self.is_locked_down
     }
 
     pub(crate) fn sleeve_port(&self) -> Port {
@@ -79,6 +97,18 @@ impl Installation {
     pub(crate) fn config_age(&self) -> Option<Duration> {
         let file = fs::metadata(self.configs.as_ref()?.mounted.join(FILE)).ok()?;
         Some(file.modified().ok()?.elapsed().unwrap_or(Duration::MAX))
+    }
+
+    /// Records why Tartan's configuration cannot be written, or that it can. Returns true if that is news.
+    pub(crate) fn set_write_failure(&self, failure: Option<String>) -> bool {
+        let mut known = self.write_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *known, failure) != *known
+    }
+
+    /// Returns the path of Tartan's configuration on the node, and why it cannot be written.
+    pub(crate) fn unwritten_config(&self) -> Option<(PathBuf, String)> {
+        let failure = self.write_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        Some((self.configs.as_ref()?.on_node.join(FILE), failure))
     }
 
     /// Returns the configuration that runtimes use, the first by name, if it does not lead to Tartan.
@@ -125,6 +155,12 @@ fn plugins_in(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Installation {
+        pub(crate) fn with_configs(folder: &Path) -> Installation {
+            installation(folder)
+        }
+    }
 
     fn installation(folder: &Path) -> Installation {
         let directory = |on_node: &str| Some(Directory { mounted: folder.into(), on_node: on_node.into() });

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use tartan_decide::query::NameClient;
 use tartan_decide::{Update, World, query};
-use tartan_model::IfName;
+use tartan_model::{ContainerId, IfName};
 
 use crate::state::NodeState;
 
@@ -16,18 +17,23 @@ pub struct NameReport {
     pub failure: Option<String>,
     /// The links on which the host's firewall drops queries.
     pub blocked_links: Vec<IfName>,
-    /// The host's resolvers to which the kernel can forward queries.
+    /// The resolvers to which the kernel can forward queries while the agent is down.
     pub resolvers: Vec<IpAddr>,
 }
 
 /// The addresses of this node's pods, which the server reads without waiting for the event loop. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct NameClients(Arc<RwLock<BTreeMap<IpAddr, bool>>>);
+pub struct NameClients(Arc<RwLock<BTreeMap<IpAddr, NameClient>>>);
 
 impl NameClients {
-    /// Returns whether the pod with this address is only in internal networks, or `None` if no pod has the address.
-    pub(crate) fn is_internal(&self, address: IpAddr) -> Option<bool> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&address).copied()
+    /// Returns the pod with this address.
+    pub(crate) fn get(&self, address: IpAddr) -> Option<NameClient> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&address).cloned()
+    }
+
+    pub(crate) fn has_container(&self, id: &ContainerId) -> bool {
+        let clients = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        clients.values().any(|client| client.container.as_ref().is_some_and(|(_, other)| other == id))
     }
 }
 

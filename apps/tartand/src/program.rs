@@ -21,7 +21,7 @@ use crate::authorizer::AuthorizerThread;
 use crate::cluster::{self, IdentityTaken};
 use crate::config::{Config, Guards, StoreUrl, complain, print_man_page};
 use crate::conflist;
-use crate::containers::Containers;
+use crate::containers::{Containers, DaemonSettings};
 use crate::event::Inbox;
 use crate::installation::Installation;
 use crate::kernel::UplinkConfig;
@@ -126,6 +126,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
     if let Err(error) = take_left_dels(&config.socket(), &journal) {
         warn!(target: LOG, "pods deleted while the agent was down are not cleaned up until the next start: {error:#}");
     }
+    let installation = Installation::of(config);
     let parts = Parts {
         identity: identity.clone(),
         uplink: UplinkConfig {
@@ -135,7 +136,7 @@ fn run(config: &Config) -> anyhow::Result<End> {
         },
         labels: config.labels.clone(),
         probes: config.probes,
-        installation: Installation::of(config),
+        installation: installation.clone(),
         journal,
         swept_file: Some(config.run_dir.join("swept")),
         kernel,
@@ -153,13 +154,22 @@ fn run(config: &Config) -> anyhow::Result<End> {
     // Before this agent is ready: dockerd starts next, and gives containers up whose driver does not listen.
     let containers = start_containers(config, &inbox, &metrics)?;
     let internal = containers.as_ref().map(|containers| containers.internal_subnets()).unwrap_or_default();
-    let start_names = || Names::start(inbox.clone(), cluster.clone(), agent.name_clients(), internal);
+    let resolvers = containers.as_ref().map(|containers| containers.chosen_resolvers()).unwrap_or_default();
+    let start_names = || {
+        Names::start(
+            inbox.clone(),
+            cluster.clone(),
+            agent.name_clients(),
+            internal,
+            resolvers,
+            &config.state_dir,
+        )
+    };
     let _names = config.containers.names.then(start_names).transpose()?;
     let api = SocketApi::new(inbox, cluster.clone(), metrics).with_containers(containers);
     let server = server.serve(Arc::new(api))?;
-    if let Some(folder) = &config.cni_config_dir {
-        conflist::write_when_ready(folder.clone(), config.socket())?;
-    }
+    let keep_written = |folder| conflist::keep_written(folder, config.socket(), installation);
+    let _conflist = config.cni_config_dir.clone().map(keep_written).transpose()?;
     let _monitored = match &config.metrics_listen {
         Some(listen) => Some(tartan_http::serve(listen, Arc::new(http)).context("cannot serve metrics")?),
         None => None,
@@ -245,6 +255,7 @@ fn open_kernel(config: &Config) -> anyhow::Result<Kernel> {
     kernel.use_sysctls_below(config.sysctl_dir.clone());
     kernel.save_settings_in(config.state_dir.join("sysctls.json"));
     kernel.record_forwarding_in(config.run_dir.join("forwarding"));
+    kernel.keep_forward_policy_if(|| DaemonSettings::read(Path::new("/")).declines_forward_drop());
     let pins = Pins::new(&config.run_dir, config.bpf_dir.clone());
     if config.guards == Guards::Bpf {
         match kernel.use_programs(pins.clone()) {

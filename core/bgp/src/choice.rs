@@ -17,6 +17,8 @@ pub enum Rejection {
     Reflected,
     /// The next hop is missing, or is an address of this speaker.
     OwnNextHop,
+    /// This node has no route to its next hop, and another path is usable.
+    UnreachableNextHop,
     /// The attribute with this type code is malformed or missing (RFC 7606).
     Malformed(u8),
     /// The session does not carry the route's address family.
@@ -48,6 +50,9 @@ impl fmt::Display for Rejection {
             ),
             Rejection::Reflected => f.write_str("loop: the route has this node's router ID or cluster ID"),
             Rejection::OwnNextHop => f.write_str("the next hop is missing, or is this node"),
+            Rejection::UnreachableNextHop => {
+                f.write_str("this node has no route to the next hop; set reachableBy in the BGPPeer")
+            }
             Rejection::Malformed(code::AS_PATH) => {
                 f.write_str("malformed AS path, or confederation segments from a peer in another AS")
             }

@@ -158,6 +158,12 @@ impl Speaker {
         self.announce(&changed, Export::Own);
     }
 
+    /// Sets the next hops to which this node has no route. Other paths are preferred to theirs.
+    pub fn set_unreachable(&mut self, next_hops: BTreeSet<IpAddr>, now: Moment) {
+        self.table.set_unreachable(next_hops);
+        self.settle(now);
+    }
+
     /// Takes in what happened to a peer's connections. Returns whether there is such a peer.
     pub fn handle(&mut self, address: IpAddr, input: SessionInput<'_>, now: Moment) -> bool {
         let Some(mut peer) = self.peers.remove(&address) else { return false };

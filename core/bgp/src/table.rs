@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use hashbrown::DefaultHashBuilder;
@@ -34,6 +35,8 @@ pub struct Table {
     paths: IndexMap<Cidr, PathList, DefaultHashBuilder>,
     /// The prefixes whose paths have changed, possibly with repetitions.
     touched: Vec<Cidr>,
+    /// The next hops to which this node has no route.
+    unreachable: BTreeSet<IpAddr>,
 }
 
 #[derive(Debug, Clone)]
@@ -160,6 +163,16 @@ impl Table {
         self.touched.extend(announced.map(|(prefix, _)| *prefix));
     }
 
+    /// Sets the next hops to which this node has no route.
+    pub fn set_unreachable(&mut self, next_hops: BTreeSet<IpAddr>) {
+        let changed = &self.unreachable ^ &next_hops;
+        let is_affected =
+            |paths: &PathList| paths.iter().any(|path| changed.contains(&path.attributes.next_hop));
+        self.touched
+            .extend(self.paths.iter().filter(|(_, paths)| is_affected(paths)).map(|(prefix, _)| *prefix));
+        self.unreachable = next_hops;
+    }
+
     /// Returns the prefixes whose paths changed since this was last asked.
     pub fn take_touched(&mut self) -> BTreeSet<Cidr> {
         mem::take(&mut self.touched).into_iter().collect()
@@ -208,6 +221,12 @@ impl Table {
         let paths = self.paths(prefix);
         let mut all: Vec<Candidate<'a>> = Vec::with_capacity(paths.len());
         all.extend(paths.iter().filter_map(candidate));
+        // RFC 4271, section 9.1.2.1. A path without an alternative stays, because a route reflector may still pass it on.
+        let is_usable = |(path, _): &Candidate<'a>| !self.unreachable.contains(&path.attributes.next_hop);
+        if !self.unreachable.is_empty() && all.iter().any(is_usable) {
+            all.extract_if(.., |it| !is_usable(it))
+                .for_each(|(path, _)| reject(path, Rejection::UnreachableNextHop));
+        }
         let left = choose(all, reject);
         let equal: Vec<&Path> = left.iter().map(|(path, _)| *path).collect();
         let (best, _) = left.into_iter().min_by_key(|(path, facts)| {

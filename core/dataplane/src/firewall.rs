@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use tartan_model::{Cidr, Family};
 
 /// How deep chains jump to chains (NFT_JUMP_STACK_SIZE).
-const DEEPEST: usize = 16;
+pub(crate) const DEEPEST: usize = 16;
 /// What the names of our links begin with.
 const OURS: [&[u8]; 2] = [crate::chain::PODS, crate::chain::DEVICES];
 
@@ -51,6 +53,12 @@ pub enum Test {
     Oifname(Vec<u8>, bool),
     /// It is of a family.
     Family(Family),
+    /// It has this transport protocol.
+    Protocol(u8),
+    /// Its destination port is in one of these ranges.
+    DestinationPorts(Vec<RangeInclusive<u16>>),
+    /// Its destination is an address of this node.
+    ToThisHost,
     /// Addresses or interfaces are in a set, of which the elements are not looked at.
     Among,
     /// Anything else.
@@ -70,6 +78,8 @@ pub enum Verdict {
     Goto(String),
     /// Back to where it was jumped from.
     Return,
+    /// Its destination is translated, to this address if the rule names one.
+    Translate(Option<IpAddr>),
 }
 
 /// A chain that drops what pods send.
@@ -97,6 +107,51 @@ pub fn obstacles(chains: &[ForeignChain], ranges: &[Cidr]) -> Vec<Obstacle> {
     let found =
         ranges.iter().flat_map(|range| entries().filter_map(|chain| obstacle(&by_name, chain, *range)));
     found.collect()
+}
+
+/// A firewall that lets pod traffic pass only because of a chain of the previous network. A reboot removes that chain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeftoverPass {
+    /// The name of the previous network's chain.
+    pub chain: String,
+    /// The effect without that chain.
+    pub obstacle: Obstacle,
+}
+
+/// Returns true for the iptables chains of flannel and Calico.
+pub fn is_leftover_chain(name: &str) -> bool {
+    name.starts_with("FLANNEL-") || name.starts_with("cali-")
+}
+
+/// Returns the firewalls that would drop traffic from these ranges without the chains of flannel and Calico.
+pub fn leftover_passes(chains: &[ForeignChain], ranges: &[Cidr]) -> Vec<LeftoverPass> {
+    let leftovers = || chains.iter().filter(|chain| is_leftover_chain(&chain.name));
+    if leftovers().next().is_none() {
+        return Vec::new();
+    }
+    let rest: Vec<ForeignChain> =
+        chains.iter().filter(|chain| !is_leftover_chain(&chain.name)).cloned().collect();
+    let known = obstacles(chains, ranges);
+    let pass = |obstacle: Obstacle| {
+        let chain =
+            leftovers().find(|chain| (chain.family, &chain.table) == (obstacle.family, &obstacle.table))?;
+        Some(LeftoverPass { chain: chain.name.clone(), obstacle })
+    };
+    obstacles(&rest, ranges)
+        .into_iter()
+        .filter(|obstacle| !known.contains(obstacle))
+        .filter_map(pass)
+        .collect()
+}
+
+impl fmt::Display for LeftoverPass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let LeftoverPass { chain, obstacle } = self;
+        write!(
+            f,
+            "pod traffic passes only because of the previous network's chain {chain}. Without it, as after a reboot, {obstacle}"
+        )
+    }
 }
 
 /// Chains by family, table and name: there may be tens of thousands, which jump to each other.
@@ -197,7 +252,9 @@ impl Packet {
             Test::Oifname(name, true) if is_ours(name) == Holds::Yes => Holds::No,
             Test::Oifname(..) | Test::Among => Holds::Likely,
             Test::Family(family) => self.of(*family),
-            Test::Unknown => Holds::Unknown,
+            Test::Protocol(_) | Test::DestinationPorts(_) | Test::ToThisHost | Test::Unknown => {
+                Holds::Unknown
+            }
         }
     }
 

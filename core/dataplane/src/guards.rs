@@ -38,6 +38,23 @@ pub struct Parts {
     pub judged: bool,
     /// Ports of the node that lead to pods. They have it track all connections, too.
     pub host_ports: bool,
+    /// The node has no bridged pods, and gets none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_bridged_pods: bool,
+    /// The node has no routed pods, and gets none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_routed_pods: bool,
+}
+
+impl Parts {
+    /// Returns true if the node needs the table of a family. Some kernels lack the families `bridge` and `arp`.
+    pub const fn needs(self, family: TableFamily, by_programs: bool) -> bool {
+        match family {
+            TableFamily::Inet => true,
+            TableFamily::Bridge => !self.no_bridged_pods,
+            TableFamily::Arp => !self.no_routed_pods && !by_programs,
+        }
+    }
 }
 
 /// The whole ruleset, with some of its parts. Where programs guard routed pods and the node (`io/bpf`), they go by the same

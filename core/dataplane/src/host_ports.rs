@@ -12,7 +12,7 @@ pub(crate) const HOST_PORTS: &str = "host_ports";
 
 /// Behind kube-proxy's rules, which ask for more than a port (NF_IP_PRI_NAT_DST): a Service with the same port wins
 /// (CVE-2019-9946).
-const BEHIND_SERVICES: i32 = -99;
+pub const HOST_PORT_PRIORITY: i32 = -99;
 /// The first byte of loopback addresses, 127.0.0.0/8.
 const LOOPBACK: &[u8] = &[127];
 
@@ -48,8 +48,8 @@ pub(crate) fn chains() -> Vec<Chain> {
     ];
     vec![
         chain("to_host_port", ports),
-        base(HOST_PORTS, BaseKind::Nat, Hook::Prerouting, BEHIND_SERVICES, to_this_host()),
-        base("host_ports_out", BaseKind::Nat, Hook::Output, BEHIND_SERVICES, to_this_host()),
+        base(HOST_PORTS, BaseKind::Nat, Hook::Prerouting, HOST_PORT_PRIORITY, to_this_host()),
+        base("host_ports_out", BaseKind::Nat, Hook::Output, HOST_PORT_PRIORITY, to_this_host()),
         base("host_ports_back", BaseKind::Nat, Hook::Postrouting, SOURCE_NAT, returning()),
         base("loopback", BaseKind::Filter, Hook::Prerouting, PRIORITY, [PODS, DEVICES].map(intruding).into()),
     ]

@@ -17,6 +17,7 @@ mod element;
 mod esp;
 mod fast_path;
 mod firewall;
+mod foreign_nat;
 mod guard;
 mod guards;
 mod host_ports;
@@ -43,9 +44,14 @@ pub use docker::{DockerHost, PASSING};
 pub use element::{Element, ElementValue};
 pub use esp::{EspDirection, EspPeer, LINGER};
 pub use fast_path::FastPathSetup;
-pub use firewall::{ForeignChain, ForeignRule, Obstacle, Test, Verdict, obstacles};
+pub use firewall::{
+    ForeignChain, ForeignRule, LeftoverPass, Obstacle, Test, Verdict, is_leftover_chain, leftover_passes,
+    obstacles,
+};
+pub use foreign_nat::{ForeignNat, PublishedPort, TakenPort};
 pub use guard::{NetnsRole, Refusal, RefusalReason, guard};
 pub use guards::{Parts, TABLE, parts_of, ruleset};
+pub use host_ports::HOST_PORT_PRIORITY;
 pub use kernel_state::{ForeignLink, KernelState, Notice};
 pub use plain::refuses_plain;
 pub use reason::{Reason, reasons};

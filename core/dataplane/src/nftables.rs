@@ -19,6 +19,15 @@ pub enum TableFamily {
 }
 
 impl TableFamily {
+    /// Returns the kernel's configuration option for this family.
+    pub const fn kernel_option(self) -> &'static str {
+        match self {
+            TableFamily::Bridge => "CONFIG_NF_TABLES_BRIDGE",
+            TableFamily::Arp => "CONFIG_NF_TABLES_ARP",
+            TableFamily::Inet => "CONFIG_NF_TABLES_INET",
+        }
+    }
+
     /// All of them.
     pub const ALL: [TableFamily; 3] = [TableFamily::Bridge, TableFamily::Arp, TableFamily::Inet];
 

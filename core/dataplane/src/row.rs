@@ -505,7 +505,7 @@ impl fmt::Display for Row {
 
 impl fmt::Display for Ruleset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Parts { masquerade, isolation: apart, judged, host_ports } = self.parts.unwrap_or_default();
+        let Parts { masquerade, isolation: apart, judged, host_ports, .. } = self.parts.unwrap_or_default();
         write!(f, "ruleset tartan")?;
         write!(f, "{}", if masquerade { " with masquerade" } else { "" })?;
         write!(f, "{}", if apart { " with network isolation" } else { "" })?;

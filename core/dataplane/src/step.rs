@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 use thiserror::Error;
 
+use crate::nftables::TableFamily;
 use crate::{Key, Row};
 
 /// One change of one kernel object. Each can be taken again without harm.
@@ -76,6 +77,9 @@ pub enum StepError {
         /// The module.
         module: &'static str,
     },
+    /// The kernel was built without an nftables family.
+    #[error("this kernel lacks {} (the nftables family {}), which {}", .0.kernel_option(), .0.as_str(), needed_by(*.0))]
+    NoTableFamily(TableFamily),
     /// The object is one of IPv6, which the kernel was started without.
     #[error(
         "this node's kernel has no IPv6, and a network has IPv6 pools: reboot without ipv6.disable=1, or remove \
@@ -103,7 +107,10 @@ pub enum StepError {
     )]
     SameXfrmPolicy,
     /// The kernel has no ESP for this address family, or not the cipher (EPROTONOSUPPORT, ENOSYS, ENOENT).
-    #[error("this kernel does not support IPsec: {lacks}; load the modules xfrm_user, esp4, esp6 and gcm")]
+    #[error(
+        "this kernel does not support IPsec: {lacks}; it needs the modules xfrm_user, esp4, esp6 and gcm, which may be blocked on \
+         purpose against vulnerabilities"
+    )]
     NoEsp {
         /// What it says that it lacks.
         lacks: String,
@@ -116,4 +123,16 @@ pub enum StepError {
         /// The kernel's extended acknowledgement, or the error number's text.
         text: String,
     },
+}
+
+const fn needed_by(family: TableFamily) -> &'static str {
+    match family {
+        TableFamily::Bridge => {
+            "bridged pods need: use another kernel, or set `attachment: routed` in the network"
+        }
+        TableFamily::Arp => {
+            "routed pods need without BPF guards: use another kernel, or set `attachment: bridge` in the network"
+        }
+        TableFamily::Inet => "Tartan needs: use another kernel",
+    }
 }

@@ -31,6 +31,17 @@ pub(crate) fn dispatch(world: &mut World, update: Update) -> Result<Effects, Ref
             invalidate_local_hosts(world);
             Effects::default()
         }
+        Update::ServiceRanges(ranges) => {
+            // Only proposed networks are checked against them.
+            world.local.set_service_ranges(ranges);
+            Effects::default()
+        }
+        Update::UnmigratedNode(node, labels) => {
+            networks_dirty_if(world.ipam.calico.set_node(node, labels), world)
+        }
+        Update::CalicoBlock(name, block) => {
+            networks_dirty_if(world.ipam.calico.set_affinity(name, block), world)
+        }
         Update::Resolvers(resolvers) => dirty(world.local.set_resolvers(resolvers).then_some(Scope::Node)),
         Update::OwnLabels(labels) => {
             world.local.set_labels(labels);
@@ -195,4 +206,8 @@ fn has_other_network(world: &World, network: &NetworkName) -> bool {
 /// use a block in which pods of another network have addresses.
 fn address_scopes(world: &World, network: &NetworkName) -> BTreeSet<Scope> {
     world.networks.names().chain([network]).cloned().map(Scope::Network).collect()
+}
+
+fn networks_dirty_if(has_changed: bool, world: &World) -> Effects {
+    dirty(world.networks.names().filter(|_| has_changed).cloned().map(Scope::Network))
 }

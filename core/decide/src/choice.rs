@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use tartan_dataplane::policy::PolicyRow;
-use tartan_model::{Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Vni};
+use tartan_model::{
+    Attachment, Cidr, Endpoint, Family, IfName, Mac, Mtu, NetworkName, Node, NodeId, Path, Vni,
+};
 use tartan_objects::endpoint::PublishedEndpoint;
 use tartan_objects::network::VxlanDriver;
 use tartan_paths::{RejectedPath, SelectedPath};
@@ -78,6 +80,8 @@ pub struct NodeChoice {
     pub egress: Option<EgressRules>,
     /// True if policies are enforced on frames between bridged pods.
     pub has_bridge_policy: bool,
+    /// The attachments that this node's pods have, or that new pods get.
+    pub attachments: BTreeSet<Attachment>,
     /// True if any pod has a host port.
     pub has_host_ports: bool,
     /// True if this node exchanges routes through BGP.

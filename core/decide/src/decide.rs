@@ -98,6 +98,9 @@ fn decide_node(world: &World) -> Decision {
         refuses_plain: world.networks.encryption() == Encryption::Required,
         egress: egress::egress_rules(world),
         has_bridge_policy: served.iter().any(|it| it.policy && it.attachment == Attachment::Bridge),
+        attachments: (served.iter().map(|network| network.attachment))
+            .chain(world.workloads.endpoints().map(|attached| attached.endpoint.attachment))
+            .collect(),
         has_host_ports: world.workloads.endpoints().any(|attached| !attached.endpoint.host_ports.is_empty()),
         speaks_bgp: bgp::bgp_speaker(world).is_some(),
         routes_to_peers: bgp::routes_to_peers(world),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_api::container::{NAME_SERVERS, NAMESPACE, name_of};
-use tartan_model::{ContainerId, Endpoint, Family, Name, NetworkName, NodeId};
+use tartan_model::{ContainerId, Endpoint, Family, Name, NetworkName, NodeId, Runtime};
 
 use crate::workloads::names::{dns_names, other_names};
 use crate::{Phase, World, addresses};
@@ -68,8 +68,17 @@ pub fn address_owner(world: &World, address: IpAddr, client: Option<IpAddr>) -> 
     }
 }
 
-/// Returns the addresses of all local pods, each with true if all interfaces of its pod are internal.
-pub fn name_clients(world: &World) -> BTreeMap<IpAddr, bool> {
+/// A local pod, as the name server sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NameClient {
+    /// True if the pod is only in internal networks.
+    pub is_internal: bool,
+    /// The runtime and the ID of a Docker or podman container.
+    pub container: Option<(Runtime, ContainerId)>,
+}
+
+/// Returns this node's pods by address, if the agent serves names.
+pub fn name_clients(world: &World) -> BTreeMap<IpAddr, NameClient> {
     if !world.workloads.serves_names() {
         return BTreeMap::new();
     }
@@ -78,7 +87,9 @@ pub fn name_clients(world: &World) -> BTreeMap<IpAddr, bool> {
     let mut clients = BTreeMap::new();
     for endpoint in world.workloads.interfaces() {
         let is_internal = endpoint.is_internal() && !open.contains(&endpoint.key.container);
-        clients.extend(endpoint.addresses.iter().map(|address| (*address, is_internal)));
+        let container = endpoint.container.as_ref().map(|it| (it.runtime, endpoint.key.container.clone()));
+        let client = NameClient { is_internal, container };
+        clients.extend(endpoint.addresses.iter().map(|address| (*address, client.clone())));
     }
     clients
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod blocks;
 pub(crate) mod borrowing;
+pub(crate) mod calico;
 pub(crate) mod loans;
 pub(crate) mod older_agents;
 pub(crate) mod request;

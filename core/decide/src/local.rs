@@ -38,6 +38,8 @@ pub struct LocalNode {
     unreachable: Vec<NodeId>,
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
     store_servers: BTreeSet<SocketAddr>,
+    /// The ranges from which Kubernetes assigns the addresses of Services.
+    service_ranges: Vec<Cidr>,
     /// The host's DNS resolvers that containers can reach, in the host's order.
     resolvers: Vec<IpAddr>,
     services: ServiceAddresses,
@@ -69,6 +71,7 @@ impl LocalNode {
             sleeve: None,
             unreachable: Vec::new(),
             store_servers: BTreeSet::new(),
+            service_ranges: Vec::new(),
             resolvers: Vec::new(),
             services: ServiceAddresses::default(),
             in_sync: false,
@@ -185,6 +188,14 @@ impl LocalNode {
 
     pub(crate) fn store_servers(&self) -> &BTreeSet<SocketAddr> {
         &self.store_servers
+    }
+
+    pub(crate) fn service_ranges(&self) -> &[Cidr] {
+        &self.service_ranges
+    }
+
+    pub(crate) fn set_service_ranges(&mut self, ranges: Vec<Cidr>) {
+        self.service_ranges = ranges;
     }
 
     pub(crate) fn resolvers(&self) -> &[IpAddr] {

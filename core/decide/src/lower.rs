@@ -14,7 +14,7 @@ use tartan_dataplane::{
     Address, Element, ElementValue, Fdb, Link, LinkKind, Neighbor, NetnsToken, NextHops, Parts, Protocol,
     Route, RouteKind, Row, Ruleset, Scope as AddressScope, Sysctl, SysctlKey, name_server,
 };
-use tartan_model::{Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
+use tartan_model::{Attachment, Cidr, Family, IfName, InterfaceAddress, Mac, Mtu, Path};
 use tartan_objects::network::VxlanDriver;
 use tartan_paths::SelectedPath;
 
@@ -139,6 +139,8 @@ fn lower_egress(node: &NodeChoice) -> Vec<Row> {
         isolation: !out.cross_network.is_empty() || !out.services.is_empty() || node.has_internal_pods,
         judged: node.has_bridge_policy,
         host_ports: node.has_host_ports || !node.fallback_resolvers.is_empty(),
+        no_bridged_pods: !node.attachments.contains(&Attachment::Bridge),
+        no_routed_pods: !node.attachments.contains(&Attachment::Routed),
     });
     let mut rows = vec![Row::Ruleset(Ruleset { intact: true, parts, refuses_plain: node.refuses_plain })];
     let all = |pairs: &[(Cidr, Cidr)], member: fn(Cidr, Cidr) -> ElementValue| {

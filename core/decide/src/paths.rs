@@ -7,7 +7,9 @@ pub(crate) mod sleeve;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Cipher, Encryption, Family, Mtu, NetworkName, Node, NodeId, Path, PathFault};
+use tartan_model::{
+    Cidr, Cipher, Encryption, Family, Feature, Mtu, NetworkName, Node, NodeId, Path, PathFault,
+};
 use tartan_objects::network::{MtuChoice, Network, NodeSourceAddress};
 use tartan_paths::{Carrier, PathSelection, Payload, Reason, RejectedPath, SelectedPath, path_mtu};
 
@@ -156,9 +158,8 @@ pub(crate) fn select_path(
 
 /// Returns the address from which a node connects to a network's pods on the path `direct`, if that is its underlay address.
 pub(crate) fn uplink_source(network: &Network, node: &Node, family: Family) -> Option<IpAddr> {
-    /// The first agent generation (`Node::knows`) that supports `nodeSourceAddress`.
-    const GENERATION: u32 = 5;
-    let is_set = network.node_source_address == NodeSourceAddress::Uplink && node.knows >= GENERATION;
+    let is_set =
+        network.node_source_address == NodeSourceAddress::Uplink && node.supports(Feature::NodeSourceAddress);
     node.address(family).filter(|_| is_set)
 }
 

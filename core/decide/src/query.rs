@@ -22,8 +22,11 @@ pub use crate::bgp::{
 };
 pub use crate::containers::{awaits_labels, docker_subnets, subnet_network};
 pub use crate::decide::decide;
-pub use crate::dns::{address_owner, addresses_named, lacks_name_servers, name_clients, name_servers};
+pub use crate::dns::{
+    NameClient, address_owner, addresses_named, lacks_name_servers, name_clients, name_servers,
+};
 pub use crate::ipam::blocks::{is_only_full, pool_blocks};
+pub use crate::ipam::calico::pools_shared_with_calico;
 pub use crate::ipam::request::{admits, admits_pod};
 pub use crate::networks::conflict::{conflicts, pool_conflict};
 pub use crate::networks::pools::{pod_cidrs_without_pool, unused_pod_cidrs};
@@ -50,4 +53,5 @@ pub use report::{
     report_all_endpoints, report_endpoints, report_ipam, report_networks, report_nodes, report_peers,
     report_route, report_routes, report_uplink,
 };
+pub use resolve::stranded_pods;
 pub use survey::{has_staged_policies, with_staged};

@@ -8,15 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tartan_dataplane::DatapathSetup;
-use tartan_model::{Cidr, Endpoint, Family, IfName, Mac, Node, NodeId, Path, PodName, Vni};
+use tartan_model::{Cidr, Endpoint, Family, Feature, IfName, Mac, Node, NodeId, Path, PodName, Vni};
 use tartan_objects::network::{Network, VxlanDriver};
 use tartan_paths::{PathSelection, vxlan_device};
 
 use crate::{Condition, PeerStations, Phase, Scope, SegmentChoice, World, paths};
-
-/// The first agent generation (`Node::knows`) that applies a remote sender's egress policies to broadcast and
-/// multicast.
-pub(crate) const EVALUATES_STRAYS: u32 = 3;
 
 /// A MAC address in the segment, and its location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +95,7 @@ pub(crate) fn address_in_use_twice(world: &World, endpoint: &Endpoint) -> Option
 pub(crate) fn segment_choice(world: &World, network: &Network) -> Option<SegmentChoice> {
     let has_sleeve = world.local.sleeve().is_some() && paths::may_take_sleeve(world, network);
     network.is_segment().then(|| {
-        let are_peers_able = world.peers.iter().all(|peer| peer.knows >= EVALUATES_STRAYS);
+        let are_peers_able = world.peers.iter().all(|peer| peer.supports(Feature::StrayPolicy));
         let peers_evaluate_strays = network.policy && world.local.in_sync() && are_peers_able;
         SegmentChoice { pools: network.ranges().collect(), has_sleeve, peers_evaluate_strays }
     })

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tartan_model::{
     AttachmentKey, Bandwidth, Cidr, Container, Endpoint, Family, HostPort, IfName, ListName, Mac, Name,
-    NatAddress, NetnsPlace, NetworkName, NoUplink, Node, NodeId, ObjectName, Path, PathFault, PodName,
-    PolicyName, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
+    NatAddress, NetnsPlace, NetworkName, NoUplink, Node, NodeId, NodeName, ObjectName, Path, PathFault,
+    PodName, PolicyName, RouterLink, ServiceAccountName, SleeveEnd, Uplink,
 };
 use tartan_objects::core_v1::{NamespaceObject, PodObject};
 use tartan_objects::endpoint::PublishedEndpoint;
@@ -36,6 +36,12 @@ pub enum Update {
     GossipsAt(tartan_model::Port),
     /// The servers of the cluster's store. Entries with port 53 are the DNS resolvers that are needed to find them.
     StoreServers(BTreeSet<SocketAddr>),
+    /// The ranges from which Kubernetes assigns the addresses of Services.
+    ServiceRanges(Vec<Cidr>),
+    /// The labels of a Node that runs no agent because it has not migrated yet, or `None` if it is no such Node any more.
+    UnmigratedNode(NodeName, Option<BTreeMap<String, String>>),
+    /// The block and the Node of Calico's BlockAffinity with this name, or `None` if it was deleted.
+    CalicoBlock(String, Option<(Cidr, NodeName)>),
     /// The host's DNS resolvers that containers can reach, in the host's order.
     Resolvers(Vec<IpAddr>),
     /// The labels from this node's configuration.

@@ -6,6 +6,7 @@ mod address;
 mod bandwidth;
 mod container;
 mod encryption;
+mod feature;
 mod health;
 mod host_port;
 mod loans;
@@ -23,6 +24,7 @@ pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, 
 pub use bandwidth::{Bandwidth, RateLimit};
 pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, Runtime};
 pub use encryption::Encryption;
+pub use feature::{Feature, KNOWN_KINDS};
 pub use health::{CutTraffic, HealthState, HealthSummary, NodeCondition};
 pub use host_port::{HostPort, MAX_HOST_PORTS, Protocol};
 pub use loans::{AddressLoans, LoanPurpose, LoanRequest};
@@ -32,8 +34,7 @@ pub use name::{
 };
 pub use names::Names;
 pub use node::{
-    Attachment, AttachmentKey, Endpoint, KNOWN_KINDS, NatAddress, NetnsPlace, Node, NotServed, Path,
-    PathFault,
+    Attachment, AttachmentKey, Endpoint, NatAddress, NetnsPlace, Node, NotServed, Path, PathFault,
 };
 pub use order::Order;
 pub use pool::{

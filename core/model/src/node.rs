@@ -13,9 +13,6 @@ use crate::{
     InterfaceAddress, ListName, Mac, Mtu, NetworkName, NodeId, NodeName, PodName, SleeveEnd,
 };
 
-/// The generation of object kinds and features that this release supports, which its nodes publish.
-pub const KNOWN_KINDS: u32 = 5;
-
 /// A node as the others see it: this is what it publishes in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -59,6 +56,14 @@ pub struct Node {
 }
 
 impl Node {
+    /// The end of the IDs that stand for nodes of flannel while a cluster migrates. The rest is the MAC address of their tunnel.
+    pub const FLANNEL_ID: [u8; 10] = *b"of flannel";
+
+    /// Returns true if the node runs flannel instead of an agent.
+    pub fn runs_flannel(&self) -> bool {
+        self.id.bytes().ends_with(&Node::FLANNEL_ID)
+    }
+
     /// The most nodes that a node names as unreachable; of more the first by id.
     pub const MAX_UNREACHABLE: usize = 32;
 

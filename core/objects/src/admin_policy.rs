@@ -1,6 +1,8 @@
 //! AdminNetworkPolicy and BaselineAdminNetworkPolicy of `policy.networking.k8s.io/v1alpha1`, the predecessors of
 //! ClusterNetworkPolicy. Both are read into its types.
 
+mod peers;
+
 use serde::{Deserialize, Serialize};
 
 use crate::calico::{Checked, Mistake, Resource, RuleAction, kind};
@@ -68,6 +70,7 @@ struct WrittenIngress {
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
     name: String,
     action: WrittenAction,
+    #[serde(deserialize_with = "peers::read")]
     from: Vec<WrittenPeer>,
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     ports: Vec<WrittenPort>,
@@ -79,6 +82,7 @@ struct WrittenEgress {
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
     name: String,
     action: WrittenAction,
+    #[serde(deserialize_with = "peers::read")]
     to: Vec<WrittenPeer>,
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     ports: Vec<WrittenPort>,

@@ -36,6 +36,7 @@ pub use felix::{
     FailsafePort, FelixConfiguration, FelixConfigurationKind, FelixSpec, KubeControllersConfiguration,
     KubeControllersConfigurationKind, KubeControllersSpec,
 };
+pub use felix_settings::is_felix_default;
 pub use filter::{
     BgpFilter, BgpFilterKind, BgpFilterSpec, CommunityMatch, FilterAction, FilterOperation, FilterRule,
     MatchOperator, PeerType, PrefixLength, RouteSource,

@@ -175,26 +175,26 @@ struct WrittenSubject {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-struct WrittenPods {
+pub(crate) struct WrittenPods {
     #[serde(deserialize_with = "nullable")]
-    namespace_selector: LabelSelector,
+    pub(crate) namespace_selector: LabelSelector,
     #[serde(deserialize_with = "nullable")]
-    pod_selector: LabelSelector,
+    pub(crate) pod_selector: LabelSelector,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub(crate) struct WrittenPeer {
     #[serde(skip_serializing_if = "Option::is_none")]
-    namespaces: Option<LabelSelector>,
+    pub(crate) namespaces: Option<LabelSelector>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pods: Option<WrittenPods>,
+    pub(crate) pods: Option<WrittenPods>,
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
-    networks: Vec<Cidr>,
+    pub(crate) networks: Vec<Cidr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    nodes: Option<LabelSelector>,
+    pub(crate) nodes: Option<LabelSelector>,
     #[serde(deserialize_with = "nullable", skip_serializing)]
-    domain_names: Vec<String>,
+    pub(crate) domain_names: Vec<String>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

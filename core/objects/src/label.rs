@@ -193,9 +193,9 @@ impl fmt::Display for Operator {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct WrittenSelector {
-    match_labels: Option<Labels>,
-    match_expressions: Option<Vec<Requirement>>,
+pub(crate) struct WrittenSelector {
+    pub(crate) match_labels: Option<Labels>,
+    pub(crate) match_expressions: Option<Vec<Requirement>>,
 }
 
 impl TryFrom<WrittenSelector> for LabelSelector {

@@ -23,10 +23,14 @@ pub use fast_path::FastPath;
 pub use metadata::Metadata;
 pub use preset::Preset;
 pub use settings::Settings;
-pub use transport::Transport;
+pub use transport::{SeparateSettings, Transport};
 
 /// The API version of the objects that Tartan defines.
 pub const API_VERSION: &str = "tartan.dev/v1alpha1";
+/// The annotation that confirms a held change. Its value is the object's `metadata.generation`.
+pub const CONFIRM: &str = "tartan.dev/confirm";
+/// The annotation with the values that earlier manifests have set and the current one omits, as a `spec` in JSON.
+pub const OMITTED_SETTINGS: &str = "tartan.dev/omitted-settings";
 /// The port that VXLAN uses unless told otherwise: that of the Linux kernel and of flannel, not IANA's 4789.
 pub const VXLAN_PORT: u16 = 8472;
 /// The most pools a network may have.

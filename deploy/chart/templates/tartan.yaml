@@ -6,6 +6,8 @@
 {{- $namespace := lookup "v1" "Namespace" "" "tartan-system" }}
 {{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $namespace }}
 {{- $isForeign := and (not (empty $namespace)) (ne $owner .Release.Name) }}
+{{- /* `helm template` cannot look anything up, and its output must not change from run to run. */}}
+{{- $isRelease := not (empty (lookup "v1" "Namespace" "" "kube-system")) }}
 # Tartan for Kubernetes. `tartan manifest` prints this file with your settings.
 {{- if not $isForeign }}
 apiVersion: v1
@@ -44,6 +46,14 @@ rules:
   verbs: [get, list, watch]
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
+  verbs: [get, list, watch]
+# To refuse pools that overlap the Services' range.
+- apiGroups: [networking.k8s.io]
+  resources: [servicecidrs]
+  verbs: [get, list, watch]
+# To stay out of the blocks of nodes that still run Calico.
+- apiGroups: [crd.projectcalico.org]
+  resources: [blockaffinities]
   verbs: [get, list, watch]
 - apiGroups: [policy.networking.k8s.io]
   resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies]
@@ -170,6 +180,13 @@ rules:
   resources: [leases]
   resourceNames: [tartan-load-balancer]
   verbs: [get, update]
+{{- if $isRelease }}
+# To tell a rollback from a pod that has an outdated copy of the settings.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [tartan]
+  verbs: [list]
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -200,6 +217,9 @@ data:
     bpf_dir = "/host/bpf/tartan"
   # An agent that starts creates this network, or applies the keys that have changed here.
   network.yaml: |
+{{- if $isRelease }}
+    # helm-revision: {{ .Release.Revision }}-{{ now | unixEpoch }}
+{{- end }}
     apiVersion: tartan.dev/v1alpha1
     kind: ClusterNetwork
     metadata: {name: default}
@@ -300,9 +320,9 @@ spec:
         command: [tartand]
         env:
         - name: TARTAN_NODE_NAME
-          valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
         - name: TARTAN_NODE_IP
-          valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+          valueFrom: {fieldRef: {apiVersion: v1, fieldPath: status.hostIP}}
         - {name: TARTAN_HOST_CNI_BIN_DIR, value: {{ toJson .Values.cniBinDir }} }
         - {name: TARTAN_HOST_CNI_CONF_DIR, value: {{ toJson .Values.cniConfDir }} }
         - {name: TARTAN_MANIFEST_NETWORK, value: /etc/tartan/network.yaml}
@@ -372,7 +392,7 @@ spec:
         command: [tartan, serve-metrics, --address, $(POD_IP), --port, "{{ .Values.metricsPort }}", --from, "127.0.0.1:{{ .Values.healthPort }}"]
         env:
         - name: POD_IP
-          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+          valueFrom: {fieldRef: {apiVersion: v1, fieldPath: status.podIP}}
 {{- if .Values.apiServerHost }}
         - {name: KUBERNETES_SERVICE_HOST, value: {{ toJson .Values.apiServerHost }} }
         - {name: KUBERNETES_SERVICE_PORT, value: "{{ .Values.apiServerPort }}"}

@@ -41,6 +41,7 @@ enum Command {
         peers: BTreeMap<IpAddr, PeerConfig>,
         own: BTreeMap<Cidr, Vec<AnyCommunity>>,
     },
+    Unreachable(BTreeSet<IpAddr>),
     Report(Sender<Vec<PeerReport>>),
     Paths {
         range: Option<Cidr>,
@@ -118,6 +119,11 @@ impl Server {
         self.commands.send(Command::Set { peers, own });
     }
 
+    /// Sets the next hops to which this node has no route.
+    pub fn set_unreachable(&self, next_hops: BTreeSet<IpAddr>) {
+        self.commands.send(Command::Unreachable(next_hops));
+    }
+
     /// The peers as they are now; None if the speaker has ended.
     pub fn peers(&self) -> Option<Vec<PeerReport>> {
         let (sender, answer) = channel();
@@ -179,6 +185,7 @@ impl<F: FnMut(Report)> Worker<F> {
             while let Some(command) = self.inbox.take() {
                 match command {
                     Command::Set { peers, own } => self.set(peers, own, now),
+                    Command::Unreachable(next_hops) => self.speaker.set_unreachable(next_hops, now),
                     Command::Report(answer) => drop(answer.send(self.report_peers())),
                     Command::Bfd(peer, None) => self.speaker.connect(peer, now),
                     Command::Bfd(peer, Some(failure)) => self.speaker.lose(peer, failure, now),

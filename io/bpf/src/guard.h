@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: GPL-2.0-only OR Apache-2.0
 //
-// The guard of a pod's link. It makes the same checks as the nftables rules of table inet in core/dataplane/src/guards.rs,
+// The guard of a pod's link. It makes the same checks as the nftables rules of the tables inet and arp in core/dataplane/src/guards.rs,
 // which gives the reason for each. guard.bpf.c runs it alone, and cache.bpf.c after the flow cache.
 
 #pragma once
@@ -8,7 +8,7 @@
 #include "kernel.h"
 
 // Numbered as in keys.rs.
-enum reason { MAC, IPV4, IPV6, ND, RA, REDIRECT, DHCP, TUNNEL, CONTROL, OTHER };
+enum reason { MAC, IPV4, IPV6, ND, RA, REDIRECT, DHCP, TUNNEL, CONTROL, OTHER, ARP };
 
 struct address {
 	__u32 family; // ETH_P_IP or ETH_P_IPV6 in network byte order
@@ -295,6 +295,26 @@ noinline int to_reserved_port(struct __sk_buff *skb, __u64 reason)
 	return is_node(&to) ? deny(skb, reason) : TC_ACT_UNSPEC;
 }
 
+// Checks what ARP claims. Linux ignores packets whose addresses have other lengths (net/ipv4/arp.c, `arp_rcv`).
+noinline int check_arp(struct __sk_buff *skb)
+{
+	enum { SENDER_MAC = 8, SENDER_IP = 14, TARGET_IP = 24 };
+	const __u32 at = sizeof(struct ethhdr);
+	struct source claimed = { .frame.link = skb->ifindex, .address.family = be16(ETH_P_IP) };
+	struct bpf_dynptr packet;
+	__u32 *address = claimed.address.words;
+	if (bpf_dynptr_from_skb(skb, 0, &packet) || bpf_dynptr_read(claimed.frame.mac, 6, &packet, at + SENDER_MAC, 0) ||
+	    bpf_dynptr_read(address, 4, &packet, at + SENDER_IP, 0))
+		return deny(skb, OTHER);
+	// A probe has no sender address, and may ask only for the pod's own (RFC 5227, section 2.1.1).
+	if (!*address && bpf_dynptr_read(address, 4, &packet, at + TARGET_IP, 0))
+		return deny(skb, OTHER);
+	// Docker 28 announces the address 0.0.0.0 whenever a container starts. That is no forgery, so it is not counted.
+	if (!*address)
+		return is_bridged(skb, link_of(skb)) ? TC_ACT_UNSPEC : TC_ACT_SHOT;
+	return bpf_map_lookup_elem(&sources, &claimed) ? TC_ACT_UNSPEC : deny(skb, ARP);
+}
+
 // Makes all checks on a packet that a pod sends.
 noinline int check(struct __sk_buff *skb)
 {
@@ -324,8 +344,7 @@ noinline int check(struct __sk_buff *skb)
 		layer.protocol = ip->nexthdr;
 		layer.at = sizeof(*eth) + sizeof(*ip);
 	} else {
-		// The nftables rules of table arp check what ARP claims.
-		return family == be16(ETH_P_ARP) ? TC_ACT_UNSPEC : deny(skb, OTHER);
+		return family == be16(ETH_P_ARP) ? check_arp(skb) : deny(skb, OTHER);
 	}
 	if (bpf_dynptr_from_skb(skb, 0, &packet))
 		return deny(skb, OTHER);

@@ -171,7 +171,7 @@ fn address(of: IpAddr) -> Vec<u8> {
 }
 
 /// Numbered as in guard.bpf.c.
-const REASONS: [Reason; 10] = [
+const REASONS: [Reason; 11] = [
     Reason::Mac,
     Reason::Ipv4,
     Reason::Ipv6,
@@ -182,6 +182,7 @@ const REASONS: [Reason; 10] = [
     Reason::Tunnel,
     Reason::Control,
     Reason::Other,
+    Reason::Arp,
 ];
 
 /// Decodes the key of a counter.

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::relay::{self, Transport};
-use crate::resolvers::Upstream;
+use crate::resolvers::{Upstream, preceded_by};
 use crate::zone::{Found, Lookup};
 use crate::{Client, Directory, NotNow};
 
@@ -99,7 +99,8 @@ impl Answers {
 
     /// Returns the reply of the first resolver that has one.
     pub(crate) async fn relay(&self, request: &Request) -> Vec<u8> {
-        let upstreams = self.upstreams.borrow().clone();
+        let upstreams =
+            preceded_by(&self.directory.resolvers(request.address), self.upstreams.borrow().clone());
         let mut last = None;
         for upstream in upstreams.iter() {
             match relay::exchange(upstream, &request.bytes, &request.message, request.transport).await {

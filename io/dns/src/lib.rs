@@ -67,6 +67,11 @@ pub trait Directory: Send + Sync + 'static {
     /// Classifies a client. Must not block.
     fn client(&self, address: IpAddr) -> Client;
 
+    /// Returns the resolvers that were chosen for a client. The host's resolvers are asked if they all fail. Must not block.
+    fn resolvers(&self, _client: IpAddr) -> Vec<IpAddr> {
+        Vec::new()
+    }
+
     /// Returns the addresses at which a client reaches the containers of a name, which is given without the zone. The list is empty
     /// if there are none. May block for a second.
     ///

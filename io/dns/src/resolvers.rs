@@ -48,7 +48,8 @@ fn configured_timeout(text: &[u8]) -> Option<Duration> {
         .map(Duration::from_secs)
 }
 
-/// One resolver of the host.
+/// One resolver.
+#[derive(Clone)]
 pub(crate) struct Upstream {
     address: SocketAddr,
     /// The link of a link-local address: a name, or a number as systemd-resolved writes it.
@@ -68,6 +69,21 @@ impl Upstream {
         }
         address
     }
+}
+
+/// Returns the resolvers that were chosen for a client, and then the host's.
+pub(crate) fn preceded_by(chosen: &[IpAddr], host: Arc<[Upstream]>) -> Arc<[Upstream]> {
+    if chosen.is_empty() {
+        return host;
+    }
+    let port = host.first().map_or(53, |upstream| upstream.address.port());
+    let upstream = |(place, address): (usize, &IpAddr)| Upstream {
+        address: SocketAddr::new(*address, port),
+        link: None,
+        timeout: share(place, chosen.len() + 1).max(MIN_TIMEOUT),
+    };
+    let others = host.iter().filter(|upstream| !chosen.contains(&upstream.address.ip())).cloned();
+    chosen.iter().enumerate().map(upstream).chain(others).collect()
 }
 
 /// Follows the host's `resolv.conf`.

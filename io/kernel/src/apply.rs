@@ -112,6 +112,7 @@ impl Kernel {
     fn apply_ruleset(&mut self, steps: &[Step]) -> Vec<StepResult> {
         let Some(filter) = &mut self.filter else { return vec![Err(no_filter()); steps.len()] };
         let mut answers = filter.ruleset.apply(steps);
+        self.pending.rows.extend(filter.ruleset.take_notices());
         self.update_programs(steps, &mut answers);
         self.delete_stale_host_port_connections(steps, &answers);
         if steps.iter().any(|step| step.key() == Key::Ruleset) {

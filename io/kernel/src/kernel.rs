@@ -10,8 +10,8 @@ use netlink_packet_route::route::{RouteProtocol, RouteType};
 use tartan_bpf::{BpfError, CacheUsage, Pins};
 use tartan_dataplane::policy::Direction;
 use tartan_dataplane::{
-    Connection, DockerHost, FastPathSetup, ForeignChain, KernelState, LinkKind, NetnsToken, Notice, Route,
-    Row, Sysctl, SysctlKey,
+    Connection, DockerHost, FastPathSetup, ForeignChain, ForeignNat, KernelState, LinkKind, NetnsToken,
+    Notice, PublishedPort, Route, Row, Sysctl, SysctlKey,
 };
 use tartan_model::{Family, IfName, Mac};
 
@@ -77,6 +77,8 @@ pub(crate) struct Filter {
     listener: nft::Listener,
     /// Cache of other programs' chains that filter forwarded packets. `None` if they must be read again.
     foreign: Option<Vec<ForeignChain>>,
+    /// Cache of the findings in other programs' NAT rules, with the ports that were checked. It is cleared with `foreign`.
+    foreign_nat: Option<(Vec<PublishedPort>, ForeignNat)>,
     /// They are read together with `foreign`.
     flowtables: Vec<String>,
     /// True if other programs' tables may have changed since [`Kernel::foreign_limit`] read them.
@@ -92,6 +94,7 @@ impl Filter {
             policy: nft::Policy::open()?,
             listener,
             foreign: None,
+            foreign_nat: None,
             flowtables: Vec::new(),
             has_unread_limits: true,
         })
@@ -102,7 +105,7 @@ impl Filter {
         let ports = nft::OwnPortIds { ruleset: self.ruleset.port_id(), policy: self.policy.port_id() };
         let changes = self.listener.drain(ports);
         if changes.foreign {
-            self.foreign = None;
+            (self.foreign, self.foreign_nat) = (None, None);
         }
         self.has_unread_limits |= changes.foreign_contents;
         if changes.any {
@@ -220,6 +223,18 @@ impl Kernel {
     /// survive a reboot.
     pub fn record_forwarding_in(&mut self, path: PathBuf) {
         self.settings.record_forwarding_in(path);
+    }
+
+    /// Returns true if an agent has enabled IP forwarding since the last boot, and no DROP policy was set for it.
+    pub fn has_enabled_forwarding(&self) -> bool {
+        !self.settings.enabled_forwarding().is_empty()
+    }
+
+    /// Sets a function that returns true if the user does not want Docker's DROP policy. It is called when the policy is due.
+    pub fn keep_forward_policy_if(&mut self, is_declined: fn() -> bool) {
+        if let Some(filter) = &mut self.filter {
+            filter.ruleset.is_drop_declined = is_declined;
+        }
     }
 
     /// Sets the policy of the `FORWARD` chain to DROP on a Docker host, for each family whose IP forwarding the agent
@@ -433,6 +448,19 @@ impl Kernel {
             filter.foreign = Some(filter.ruleset.foreign_chains()?);
         }
         Ok(filter.foreign.as_deref().unwrap_or_default())
+    }
+
+    /// Returns which of these host ports other programs' NAT rules take, and kube-proxy's cluster ranges.
+    ///
+    /// # Errors
+    /// Fails if the rules cannot be read.
+    pub fn foreign_nat(&mut self, ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
+        self.receive_events();
+        let Some(filter) = &mut self.filter else { return Ok(ForeignNat::default()) };
+        let cached = filter.foreign_nat.take().filter(|(checked, _)| checked == ports);
+        let found = cached.map_or_else(|| filter.ruleset.foreign_nat(ports), |(_, found)| Ok(found))?;
+        filter.foreign_nat = Some((ports.to_vec(), found.clone()));
+        Ok(found)
     }
 
     /// Attaches the flow cache to the links of `setup` that exist, and removes it from all others. The first call also removes

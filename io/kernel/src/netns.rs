@@ -151,6 +151,11 @@ pub fn run_in<T: Send>(netns: BorrowedFd<'_>, run: impl FnOnce() -> T + Send) ->
     run_on_new_thread(|| enter(netns).map(|()| run()))?
 }
 
+/// Runs a function on a new thread in a new, unnamed namespace, which ends with the thread.
+pub(crate) fn run_in_new<T: Send>(run: impl FnOnce() -> T + Send) -> Result<T, NetnsError> {
+    run_on_new_thread(|| unshare(CloneFlags::CLONE_NEWNET).map_err(system_error("make")).map(|()| run()))?
+}
+
 /// Moves the calling thread into a namespace permanently.
 ///
 /// # Errors

@@ -13,6 +13,11 @@ pub fn release_0_1_0() -> Option<PathBuf> {
     cached("0.1.0", "tartand")
 }
 
+/// Returns the directory with the programs of commit 24696540. If they were not built, prints that the test is skipped.
+pub fn programs_of_24696540() -> Option<PathBuf> {
+    cached("24696540", "tartand")
+}
+
 /// Returns the directory with the Debian package of commit 54023dff. If it was not built, prints that the test is skipped.
 pub fn package_54023dff() -> Option<PathBuf> {
     cached("54023dff", crate::package::PACKAGE)

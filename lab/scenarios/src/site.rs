@@ -242,6 +242,11 @@ impl Host {
         self.run(&format!("tar -C /image -c . | {} import - bb", self.engine));
     }
 
+    /// Returns its network namespace, as a file.
+    pub fn netns(&self) -> std::path::PathBuf {
+        self.machine.path("/proc/1/ns/net")
+    }
+
     /// Ends Docker's daemon by a signal, and waits for that.
     #[track_caller]
     pub fn end_docker(&self, signal: &str) {

@@ -13,7 +13,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use tartan_scenarios::{
-    Container, Lab, Probes, programs, release_0_1_0, run_command, run_plugin, wait_until,
+    Container, Lab, Probes, programs, programs_of_54023dff, programs_of_24696540, release_0_1_0, run_command,
+    run_plugin, wait_until,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -83,4 +84,23 @@ fn releases_share_a_cluster_on_sqlite() {
 #[test]
 fn releases_share_a_cluster_on_etcd() {
     upgrade_and_downgrade("t-mixed-e", "etcd");
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn older_agents_run_in_new_networks_of_each_preset_and_store() {
+    let Some((first, second)) = programs_of_54023dff().zip(programs_of_24696540()) else { return };
+    for preset in ["flannel", "canal", "calico", "weave"] {
+        for store in ["sqlite", "etcd", "gossip"] {
+            println!("{preset} on {store}");
+            let lab =
+                Lab::up("t-older", &["--preset", preset, "--nodes", "3", "--pods", "1", "--store", store]);
+            for (node, folder) in [("n1", first.path()), ("n2", &second)] {
+                lab.restart_agent_of(folder, node);
+                lab.lab(&["pod", "add", &format!("on-{node}"), "--node", node]).ok();
+            }
+            lab.wait_until_healthy(&NODES);
+            wait_until("all pods reach each other", PATIENCE, || lab.lab(&["matrix"]).code == 0);
+        }
+    }
 }

@@ -176,7 +176,16 @@ const ROWS: &[Row] = &[
     row("borrowing-kubernetes", "three nodes fill a pool of one block on Kubernetes, beside an older agent")
         .of("api", "three_nodes_fill_one_block_")
 .needs(|root| image(root).and_then(|()| releases::run(root))),
-    row("helm", "Helm installs into an existing namespace, and upgrades change only the keys that they name")
+    row("migration", "three nodes move from flannel and one moves back under probes; then the preset changes, and nodes reboot")
+        .of("installs", "migration::")
+        .needs(image),
+    row("older-agents", "agents of commits 54023dff and 24696540 run in a new network of each preset, with SQLite, etcd and gossip")
+        .of("releases", "older_agents_")
+        .needs(releases::run),
+    row("older-agents-kubernetes", "the same with the Kubernetes API")
+        .of("api", "older_agents_")
+        .needs(|root| image(root).and_then(|()| releases::run(root))),
+    row("helm", "Helm installs, upgrades only named keys, fails on a held change, and rolls settings back")
         .of("installs", "helm::")
         .needs(image),
     row(
@@ -185,6 +194,9 @@ const ROWS: &[Row] = &[
     )
     .of("installs", "distributions::")
     .needs(image),
+    row("refusals", "server-side apply works, and `status` explains Pod Security and a refused `kubectl exec`")
+        .of("installs", "refusals::")
+        .needs(image),
     row("absence", "an agent stays away for 7 minutes: no pod is evicted, and no packet is lost")
         .of("cluster", "absence::")
         .with("TARTAN_ABSENCE", "420")

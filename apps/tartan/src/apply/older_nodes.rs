@@ -3,7 +3,7 @@
 use anyhow::Result;
 use tartan_api::rpc::Request;
 use tartan_api::verb::NodeRow;
-use tartan_model::{Cidr, InterfaceAddress, Pool};
+use tartan_model::{Cidr, Feature, InterfaceAddress, Pool};
 use tartan_objects::calico::IpPoolSpec;
 use tartan_objects::network::Preset;
 use tartan_objects::object::{Object, ObjectKind};
@@ -11,17 +11,17 @@ use tartan_objects::object::{Object, ObjectKind};
 use crate::ask::Agent;
 use crate::usage::Usage;
 
-/// Agents that report this level or a higher one support all of these settings.
-const LEVEL: u32 = 5;
-
 /// Fails if an object uses a setting that the agent of some node does not support.
 pub(super) fn check(agent: &Agent, objects: &[Object]) -> Result<()> {
     if !objects.iter().any(|object| new_setting(object, &|_| true).is_some()) {
         return Ok(());
     }
     let nodes: Vec<NodeRow> = agent.ask(&Request::Nodes)?;
-    let older: Vec<String> =
-        nodes.iter().filter(|node| node.knows < LEVEL).map(|node| node.name.to_string()).collect();
+    let older: Vec<String> = nodes
+        .iter()
+        .filter(|node| !Feature::ExtendedCalico.is_in(node.knows))
+        .map(|node| node.name.to_string())
+        .collect();
     if older.is_empty() {
         return Ok(());
     }

@@ -12,11 +12,12 @@ use tartan_api::verb::{ConditionRow, NodeRow, Status};
 use tartan_model::HealthState;
 
 use crate::ask::Agent;
-use crate::kubectl::{Kubectl, text};
+use crate::kubectl::{Kubectl, ready_condition, text};
 use crate::output::{Output, json, print, print_text, say};
 
 /// Agents that are asked at once. Each question is a process of kubectl.
 const AT_ONCE: usize = 16;
+const NO_AGENT: &str = "no agent is running";
 
 /// The answers of all nodes.
 pub(crate) struct Answers<T> {
@@ -63,11 +64,12 @@ impl Kubectl {
         for node in nodes.iter_mut().filter(|node| !running.contains(node.name.as_str())) {
             let condition = |reason| ConditionRow {
                 code: "AgentNotRunning".into(),
-                message: format!("no agent is running: {reason}"),
+                message: format!("{NO_AGENT}: {reason}"),
                 count: 1,
             };
             node.state = HealthState::Unknown;
-            node.conditions = absent.get(node.name.as_str()).map(condition).into_iter().collect();
+            node.conditions.retain(|condition| condition.code == "RunsFlannel");
+            node.conditions.extend(absent.get(node.name.as_str()).map(condition));
         }
         Ok(())
     }
@@ -85,8 +87,7 @@ impl Kubectl {
         let agents: Vec<(String, Agent)> =
             agents.into_iter().map(|agent| (agent.node.clone(), Agent::Pod(agent))).collect();
         let ask = &ask;
-        let missing =
-            absent.into_iter().map(|(node, reason)| (node, format!("no agent is running: {reason}")));
+        let missing = absent.into_iter().map(|(node, reason)| (node, format!("{NO_AGENT}: {reason}")));
         let mut answers = Answers { by_node: Vec::new(), missing: missing.collect() };
         for some in agents.chunks(AT_ONCE) {
             let asked: Vec<Result<T>> = thread::scope(|scope| {
@@ -157,6 +158,22 @@ impl<T> Answers<T> {
 }
 
 impl Answers<Status> {
+    /// Adds the health in their NodeStates for agents that run but did not answer. Where `kubectl exec` goes through pods, as
+    /// with konnectivity, it fails together with the pod network.
+    pub(crate) fn add_published_health(&mut self, cluster: &Kubectl) {
+        let mut silent =
+            self.missing.iter_mut().filter(|(_, reason)| !reason.starts_with(NO_AGENT)).peekable();
+        let states = silent.peek().and_then(|_| cluster.list(&["nodestates"]).ok()).unwrap_or_default();
+        for (node, reason) in silent {
+            let state = states.iter().find(|state| text(state, "/metadata/name") == Some(node));
+            if let Some(ready) = state.and_then(ready_condition) {
+                let [status, code, message] =
+                    ["/status", "/reason", "/message"].map(|key| text(ready, key).unwrap_or_default());
+                *reason += &format!("; its NodeState last reported Ready={status} ({code}): {message}");
+            }
+        }
+    }
+
     /// Returns the status of every node as JSON. A node that did not answer has only the fields about its health.
     pub(crate) fn with_missing(&self) -> BTreeMap<&String, Value> {
         let missing = self.missing.iter().map(|(node, reason)| {

@@ -5,14 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tartan_api::rpc::{Failure, FailureCode, Request};
 use tartan_api::verb::{EndpointRow, Uninstalled};
 
+use super::helper_pod::{Access, HelperPod, wait};
 use crate::args::{Shared, Uninstall};
 use crate::kubectl::{Kubectl, NAMESPACE, text};
 use crate::output::{Output, json, print, print_text, say};
@@ -21,10 +20,7 @@ use crate::uninstall::confirmed;
 use crate::usage::Usage;
 
 /// The label that keeps the agent off a node. The manifest knows it.
-const DISABLED: &str = "tartan.dev/agent=disabled";
-/// How long a node may take, with pulling the image.
-const PATIENCE: Duration = Duration::from_secs(300);
-const LOOK: Duration = Duration::from_secs(1);
+pub(super) const DISABLED: &str = "tartan.dev/agent=disabled";
 
 /// Uninstalls Tartan from one node or, and then the rest of it, too, from all.
 ///
@@ -86,27 +82,15 @@ impl Kubectl {
     }
 
     /// Ends a node's agent, and removes from the node and from the API what is its.
-    fn clean(&self, agents: &Value, node: &str) -> Result<Uninstalled> {
+    pub(super) fn clean(&self, agents: &Value, node: &str) -> Result<Uninstalled> {
         say(format_args!("node {node}: stopping the agent"));
         self.run(&["label", "node", node, "--overwrite", DISABLED], &[])?;
         let late =
             format!("the agent has not stopped; if the machine no longer exists: kubectl delete node {node}");
         wait(&late, || Ok(self.agents()?.iter().all(|agent| agent.node != node)))?;
         say(format_args!("node {node}: removing Tartan"));
-        let name = format!("uninstall-{node}");
-        let delete = ["delete", "pod", name.as_str(), "--namespace", NAMESPACE, "--ignore-not-found"];
-        self.run(&delete, &[])?;
-        self.run(&["create", "--filename=-"], cleaner(agents, node, &name).to_string().as_bytes())?;
-        let late =
-            format!("pod {name} has not finished; see `kubectl --namespace {NAMESPACE} describe pod {name}`");
-        wait(&late, || {
-            let pod = self.get(&["pod", name.as_str(), "--namespace", NAMESPACE])?;
-            Ok(matches!(text(&pod, "/status/phase"), Some("Succeeded" | "Failed")))
-        })?;
-        let log = self.run(&["logs", name.as_str(), "--namespace", NAMESPACE], &[])?;
-        let log = String::from_utf8_lossy(&log);
-        let outcome = answer(&log).with_context(|| format!("pod {name} reported: {}", log.trim()))?;
-        self.run(&delete, &[])?;
+        let pod = HelperPod { agents, node, purpose: "uninstall", access: Access::Agent };
+        let outcome: Uninstalled = pod.run(self, &["uninstall", "--yes", "--output=json"])?;
         if outcome.failed.is_empty() {
             self.forget(node)?;
         }
@@ -158,7 +142,7 @@ impl Kubectl {
 }
 
 /// Whether a DaemonSet chooses its nodes by the label, as that of flannel or Calico does while a cluster moves from it.
-fn runs_by_label(agents: &Value) -> bool {
+pub(super) fn runs_by_label(agents: &Value) -> bool {
     agents.pointer("/spec/template/spec/nodeSelector/tartan.dev~1agent").is_some()
 }
 
@@ -170,110 +154,4 @@ fn missing(failure: Failure) -> Failure {
     let message = "there is no DaemonSet tartan. If it was deleted, the nodes still have Tartan's interfaces and \
      files: to remove them, install it again (tartan manifest | kubectl apply -f -), then rerun this command";
     Failure { code: FailureCode::NotFound, message: message.into() }
-}
-
-/// Waits until something is so; looks each second.
-fn wait(late: &str, is_so: impl Fn() -> Result<bool, Failure>) -> Result<(), Failure> {
-    let until = Instant::now() + PATIENCE;
-    while !is_so()? {
-        if Instant::now() >= until {
-            return Err(Failure { code: FailureCode::TryAgain, message: late.into() });
-        }
-        sleep(LOOK);
-    }
-    Ok(())
-}
-
-/// The answer of `tartan uninstall -o json` in a log, which has its messages, too. The runtime copies standard output and
-/// standard error each at its own pace, so their lines come in any order. Messages begin with a word or a number.
-fn answer(log: &str) -> Result<Uninstalled> {
-    let is_json = |line: &&str| line.trim_start().starts_with(['{', '}', ']', '"']);
-    Ok(serde_json::from_str(&log.lines().filter(is_json).collect::<String>())?)
-}
-
-/// A pod that cleans a node, with the rights and mounts of the agents.
-fn cleaner(agents: &Value, node: &str, name: &str) -> Value {
-    let pod = agents.pointer("/spec/template/spec").unwrap_or(&Value::Null);
-    let list = |of: &Value, key: &str| of.get(key).and_then(Value::as_array).cloned().unwrap_or_default();
-    let containers = list(pod, "containers");
-    let is_agent = |container: &&Value| text(container, "/name") == Some("tartand");
-    let agent = containers.iter().find(is_agent).unwrap_or(&Value::Null);
-    // Only the installer may write to the plugin's folder, and only the agent to its state.
-    let mut mounts = list(agent, "volumeMounts");
-    for mount in list(pod, "initContainers").iter().flat_map(|container| list(container, "volumeMounts")) {
-        match mounts.iter_mut().find(|known| text(known, "/mountPath") == text(&mount, "/mountPath")) {
-            Some(known) if mount.get("readOnly").is_none() => *known = mount,
-            Some(_) => {}
-            None => mounts.push(mount),
-        }
-    }
-    json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "namespace": NAMESPACE},
-        "spec": {
-            "nodeName": node,
-            "restartPolicy": "Never",
-            "hostNetwork": true,
-            "automountServiceAccountToken": false,
-            "tolerations": [{"operator": "Exists"}],
-            "imagePullSecrets": list(pod, "imagePullSecrets"),
-            "volumes": list(pod, "volumes"),
-            "containers": [{
-                "name": "uninstall",
-                "image": agent.get("image"),
-                "imagePullPolicy": agent.get("imagePullPolicy"),
-                "command": ["tartan", "uninstall", "--yes", "--output=json"],
-                "env": list(agent, "env"),
-                "securityContext": agent.get("securityContext"),
-                "volumeMounts": mounts,
-            }],
-        },
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use tartan_api::verb::Setting;
-
-    use super::*;
-
-    #[test]
-    fn the_answer_is_found_wherever_messages_are() {
-        let setting = Setting { key: "k".into(), now: "1".into(), then: "0".into() };
-        let outcome =
-            Uninstalled { removed: vec!["x".into()], restored: vec![setting], ..Uninstalled::default() };
-        let json = json(&outcome).unwrap();
-        for place in 0..=json.lines().count() {
-            let mut log: Vec<&str> = json.lines().collect();
-            log.insert(place, "This is what will be done:\n  1 {}");
-            assert_eq!(answer(&log.join("\n")).unwrap(), outcome);
-        }
-        assert!(answer("error: no\n").is_err());
-    }
-
-    #[test]
-    fn the_cleaner_has_the_agents_rights_and_the_plugins_folder() {
-        let manifest = include_str!("../../../../deploy/tartan.yaml");
-        let objects: Vec<Value> = serde_saphyr::from_multiple(manifest).unwrap();
-        let agents = objects.iter().find(|object| object["kind"] == "DaemonSet").unwrap();
-        let spec = &cleaner(agents, "n1", "x")["spec"];
-        let container = &spec["containers"][0];
-        assert_eq!(container["image"], agents["spec"]["template"]["spec"]["containers"][0]["image"]);
-        assert_eq!(
-            container["securityContext"],
-            agents["spec"]["template"]["spec"]["containers"][0]["securityContext"]
-        );
-        assert!(
-            container["securityContext"]["capabilities"]["add"]
-                .as_array()
-                .unwrap()
-                .contains(&json!("NET_ADMIN"))
-        );
-        let mounts = container["volumeMounts"].as_array().unwrap();
-        for path in ["/opt/cni/bin", "/etc/cni/net.d", "/var/lib/tartan", "/etc/tartan/tartand.toml"] {
-            assert_eq!(mounts.iter().filter(|mount| mount["mountPath"] == path).count(), 1, "{path}");
-        }
-        assert!(!spec["volumes"].as_array().unwrap().is_empty());
-    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 use tartan_objects::calico::{self, Treatment, TunnelMode};
+use tartan_objects::flannel;
 use tartan_objects::network::{API_VERSION, ClusterNetwork, Network};
 use tartan_objects::object::{self, Object, ObjectError, ObjectKind, PolicyObjectKind};
 
@@ -71,9 +72,13 @@ fn name(written: &Value) -> &str {
     text(written, "/metadata/name").unwrap_or_default()
 }
 
-/// Returns true for the objects that configure Calico where it was installed from a manifest.
+/// Returns true for the objects that configure Calico or Canal where it was installed from a manifest.
 fn is_workload(written: &Value) -> bool {
-    matches!((kind(written), name(written)), ("ConfigMap", "calico-config") | ("DaemonSet", "calico-node"))
+    matches!(
+        (kind(written), name(written)),
+        ("ConfigMap", "calico-config" | "canal-config" | "rke2-canal-config")
+            | ("DaemonSet", "calico-node" | "canal" | "rke2-canal")
+    )
 }
 
 /// A setting whose fate is known only after the whole export has been read.
@@ -90,6 +95,8 @@ struct Import {
     pools: Pools,
     /// Whether `pools` are from IPPool objects, which take effect when they are applied.
     has_pool_objects: bool,
+    /// The keys of `spec` from flannel's configuration, if the cluster runs Canal.
+    canal: Option<Map<String, Value>>,
     mtu: Option<Pending>,
     /// The setting that disables BGP.
     no_bgp: Option<Pending>,
@@ -107,7 +114,7 @@ impl Import {
             }
             Some(Ok(object)) => self.read_object(&label, object, written),
             None if kind(written) == "Installation" => self.read_installation(&label, written)?,
-            None if is_workload(written) => self.read_workload(&label, written),
+            None if is_workload(written) => self.read_workload(&label, written)?,
             None => match kinds::replacement(text(written, "/apiVersion"), kind(written)) {
                 Some(advice) => {
                     self.report.add(&label, without_effect(&format!("it is not enforced; {advice}")))
@@ -256,11 +263,40 @@ impl Import {
         Ok(())
     }
 
-    /// Reads the ConfigMap `calico-config`, or Felix's settings in the environment of the DaemonSet `calico-node`.
-    fn read_workload(&mut self, label: &str, written: &Value) {
+    /// Reads flannel's part of Canal's ConfigMap.
+    fn read_net_conf(&mut self, label: &str, written: &Value) -> Result<(), String> {
+        let name = "default".parse().map_err(|_| "invalid network name")?;
+        let imported = flannel::import(text(written, "/data/net-conf.json").unwrap_or_default(), &name);
+        let imported = imported.map_err(|error| format!("{label}: net-conf.json: {error}"))?;
+        self.report.add(
+            &format!("{label} net-conf.json"),
+            kept("as the preset canal, with its pools and VXLAN settings"),
+        );
+        for word in imported.words.iter().filter(|word| word.at.is_some()) {
+            self.report.add(&format!("{label} net-conf.json"), changed(&word.to_string()));
+        }
+        let mut spec: Map<String, Value> = entries(json!(imported.network).get("spec"))
+            .map(|(key, value)| (key.into(), value.clone()))
+            .collect();
+        spec.insert("preset".into(), "canal".into());
+        spec.insert("masquerade".into(), (text(written, "/data/masquerade") != Some("false")).into());
+        self.canal = Some(spec);
+        Ok(())
+    }
+
+    /// Reads the ConfigMap of Calico or Canal, or Felix's settings in the environment of their DaemonSet.
+    fn read_workload(&mut self, label: &str, written: &Value) -> Result<(), String> {
         for (key, value) in entries(written.get("data")) {
             let pending = |key| Some(Pending { object: label.into(), key, value: value.clone() });
             match key {
+                "net-conf.json" => self.read_net_conf(label, written)?,
+                "masquerade" => self.report.setting(label, key, value, kept("")),
+                "canal_iface" if value != "" => self.report.setting(
+                    label,
+                    key,
+                    value,
+                    changed("install Tartan with this value as `interface`"),
+                ),
                 "veth_mtu" => self.mtu = pending("veth_mtu"),
                 "calico_backend" if value != "bird" => self.no_bgp = pending("calico_backend"),
                 "cni_network_config" => {
@@ -290,10 +326,18 @@ impl Import {
                 ),
             }
         }
+        Ok(())
     }
 
     fn finish(mut self) -> Result<(ClusterNetwork, Report), String> {
-        self.write_pools();
+        match self.canal.take() {
+            Some(flannel) => {
+                self.spec.retain(|key, _| !["bgp", "nodeSourceAddress"].contains(&key.as_str()));
+                self.spec.extend(flannel);
+                self.pools.0.clear();
+            }
+            None => self.write_pools(),
+        }
         self.write_mtu();
         for ((kind, is_read), count) in &self.counts {
             let verdict = if *is_read { kept("") } else { without_effect("Tartan does not read this kind") };
@@ -357,11 +401,20 @@ impl Import {
     fn write_mtu(&mut self) {
         let Some(Pending { object, key, value }) = self.mtu.take() else { return };
         let bytes = value.as_u64().or_else(|| value.as_str()?.parse().ok());
+        // Encrypted VXLAN takes 84 bytes where WireGuard takes 60, and VXLAN takes 50 where IP-in-IP takes 20.
+        let overhead = match (self.spec.contains_key("encryption"), self.pools.use_ipip()) {
+            (true, _) => 24,
+            (false, true) => 30,
+            (false, false) => 0,
+        };
         let verdict: Verdict = match bytes {
             Some(0) => kept("Tartan detects the MTU"),
-            _ if self.pools.use_ipip() || self.spec.contains_key("encryption") => changed(
-                "Tartan's tunnel has a different overhead, so Tartan detects the MTU; set spec.mtu to override that",
-            ),
+            Some(bytes) if overhead > 0 => {
+                self.spec.insert("mtu".into(), bytes.saturating_sub(overhead).into());
+                changed(&format!(
+                    "spec.mtu is {overhead} bytes less, because Tartan's tunnel has longer headers"
+                ))
+            }
             Some(bytes) => {
                 self.spec.insert("mtu".into(), bytes.into());
                 kept("as spec.mtu")

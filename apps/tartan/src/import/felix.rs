@@ -16,8 +16,10 @@ pub(super) const NEEDS_KUBE_PROXY: &str =
 /// equivalent. Names are compared without case, because environment variables have none.
 pub(super) fn convert(key: &str, value: &Value, spec: &mut Map<String, Value>) -> Option<Verdict> {
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_ascii_lowercase);
+    // Felix accepts these words for true (felix/config/param_types.go).
+    let is_true = ["true", "1", "yes", "y", "t"].contains(&text.as_str());
     Some(match (key.to_ascii_lowercase().as_str(), text.as_str()) {
-        ("wireguardenabled" | "wireguardenabledv6", "true") => {
+        ("wireguardenabled" | "wireguardenabledv6", _) if is_true => {
             spec.insert("encryption".into(), "required".into());
             changed(
                 "the network has `encryption: required`, which uses IPsec or the sleeve instead of WireGuard; pods \
@@ -44,7 +46,7 @@ pub(super) fn convert(key: &str, value: &Value, spec: &mut Map<String, Value>) -
         ("defaultendpointtohostaction", "drop") => {
             without_effect("pods reach their node unless an egress policy denies it")
         }
-        ("bpfenabled", "true") => changed(NEEDS_KUBE_PROXY),
+        ("bpfenabled", _) if is_true => changed(NEEDS_KUBE_PROXY),
         _ => return None,
     })
 }
@@ -61,6 +63,7 @@ pub(super) fn verdict(key: &str, value: &Value) -> Verdict {
     match calico::difference(FELIX, key, value) {
         Some((_, advice)) => without_effect(advice),
         None if READ.contains(&key) => kept(""),
-        None => without_effect("this is Calico's default"),
+        None if calico::is_felix_default(key, value) => without_effect("this is Calico's default"),
+        None => without_effect("Tartan has no such setting"),
     }
 }

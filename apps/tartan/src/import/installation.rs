@@ -68,7 +68,15 @@ pub(super) fn of_network(key: &str, value: &Value) -> Verdict {
 /// Returns the fate of a key of `spec` other than `calicoNetwork`.
 pub(super) fn of_spec(key: &str, value: &Value) -> Verdict {
     let word = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).unwrap_or("Calico");
+    let directory =
+        |(key, setting): (&str, &str)| Some(format!("--set {setting}={}", value.get(key)?.as_str()?));
+    let directories: Vec<String> =
+        [("binDir", "cniBinDir"), ("confDir", "cniConfDir")].into_iter().filter_map(directory).collect();
     match key {
+        "cni" if !directories.is_empty() => changed(&format!(
+            "Tartan replaces the plugin and assigns addresses; install it with {}",
+            directories.join(" ")
+        )),
         "cni" if word("/type") != "Calico" => {
             changed("Tartan replaces that plugin too; it cannot enforce policies on another plugin's network")
         }

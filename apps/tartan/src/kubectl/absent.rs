@@ -9,13 +9,14 @@ use super::{items, text};
 
 /// Taints with this prefix describe a node's conditions. The DaemonSet controller tolerates them by itself.
 const CONDITION_TAINTS: &str = "node.kubernetes.io/";
+/// The reason for a node without a pod.
+pub(super) const NO_POD: &str = "the DaemonSet has created no pod for this node";
 
 /// Returns why no agent runs, by node. `template` is the pod of the agents' DaemonSet.
 pub(super) fn absent(pods: &[Value], nodes: &[Value], template: Option<&Value>) -> BTreeMap<String, String> {
     let selected = nodes.iter().filter(|node| template.is_some_and(|template| selects(template, node)));
-    let no_pod = "the DaemonSet has created no pod for this node".to_owned();
     let mut absent: BTreeMap<String, String> =
-        selected.filter_map(|node| Some((text(node, "/metadata/name")?.into(), no_pod.clone()))).collect();
+        selected.filter_map(|node| Some((text(node, "/metadata/name")?.into(), NO_POD.into()))).collect();
     // A pod that is being deleted says nothing of whether its node should have one.
     let wanted = pods.iter().filter(|pod| text(pod, "/metadata/deletionTimestamp").is_none());
     absent.extend(wanted.filter_map(|pod| Some((node_of(pod)?.into(), reason(pod)))));

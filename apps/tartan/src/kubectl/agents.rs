@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use tartan_api::rpc::{Answer, Failure, FailureCode, Request};
 
-use super::absent::absent;
+use super::absent::{NO_POD, absent};
 use super::{Kubectl, NAMESPACE, items, text};
 use crate::output::say;
 
@@ -42,7 +42,20 @@ impl Kubectl {
         };
         let sets = list(&["daemonsets", "--namespace", NAMESPACE, "--selector", LABEL]);
         let template = sets.first().and_then(|set| set.pointer("/spec/template"));
-        Ok((self.running(&pods), absent(&pods, &list(&["nodes"]), template)))
+        let mut absent = absent(&pods, &list(&["nodes"]), template);
+        let mut unexplained = absent.values_mut().filter(|reason| *reason == NO_POD).peekable();
+        if let Some(refusal) = unexplained.peek().and_then(|_| self.last_refusal()) {
+            unexplained.for_each(|reason| *reason += &format!(": {refusal}"));
+        }
+        Ok((self.running(&pods), absent))
+    }
+
+    /// Returns why the API server last refused a pod of the DaemonSet, for example because of Pod Security.
+    fn last_refusal(&self) -> Option<String> {
+        let selector =
+            "--field-selector=reason=FailedCreate,involvedObject.kind=DaemonSet,involvedObject.name=tartan";
+        let events = self.list(&["events", "--namespace", NAMESPACE, selector]).ok()?;
+        text(events.iter().max_by_key(|event| text(event, "/lastTimestamp"))?, "/message").map(Into::into)
     }
 
     fn agent_pods(&self) -> Result<Vec<Value>, Failure> {

@@ -16,19 +16,20 @@ use tartan_model::{Cidr, Pool};
 use tartan_objects::network::{ClusterNetwork, Preset, Settings};
 use tartan_objects::object::{self, Object};
 
-use super::cluster_pools;
+use super::helm_history::revision_in;
 use super::network_update::{NetworkUpdate, annotations};
-use crate::kubectl::text;
+use super::{cluster_pools, verdict};
+use crate::kubectl::{NAMESPACE, text};
 use crate::output::say;
 use crate::usage::Usage;
 
 const CONTROL_PLANE: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=tier%3Dcontrol-plane";
 /// The time between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
+pub(super) const NETWORKS: &str = "/apis/tartan.dev/v1alpha1/clusternetworks";
 /// What agents publish once there is a network. The kinds are defined together, so that `kubectl delete --filename` and a manifest
 /// that is applied again begin anew with both.
-const NODES: &str = "/apis/tartan.dev/v1alpha1/nodestates";
+pub(super) const NODES: &str = "/apis/tartan.dev/v1alpha1/nodestates";
 /// How long to wait for the API server. Then the kubelet shows the error, and tries again.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The same on a node where an agent has run before: it has to start while the API server is away.
@@ -46,27 +47,48 @@ pub(crate) struct CreateNetwork {
     /// Create the network even if it was deleted
     #[arg(long)]
     again: bool,
+    /// Fail unless the agents accept the network
+    #[arg(long, env = "TARTAN_WAIT_FOR_NETWORK")]
+    wait: bool,
+}
+
+/// The network of the manifest.
+#[derive(Debug, Clone)]
+struct Wanted {
+    network: ClusterNetwork,
+    /// The keys that it names.
+    settings: Settings,
+    /// The id of its Helm revision.
+    revision: Option<String>,
 }
 
 /// Creates or updates the network. One that a user has deleted stays deleted.
 ///
 /// # Errors
-/// On a node without an agent so far: when the file has no network, or the API server does not answer or refuses.
+/// Fails if the file is invalid, or the API server does not answer or refuses, unless the agent can start without this.
 pub(crate) fn create_network(args: &CreateNetwork) -> Result<()> {
     let is_old = !args.again && args.state_dir.join("node.json").exists();
+    let has_network =
+        || ApiServer::of_this_pod().and_then(|api| api.list(NETWORKS)).is_ok_and(|all| !all.is_empty());
     match create(args, if is_old { OUTAGE } else { PATIENCE }) {
-        Err(error) if is_old => say(format_args!("{error:#}; starting the agent anyway")),
+        // Wrong settings or a refused change must not keep the node from the network that there is.
+        Err(error) if !args.wait && !args.again && (is_old || has_network()) => {
+            say(format_args!("{error:#}; starting the agent anyway"));
+        }
         outcome => say(format_args!("{}", outcome?)),
+    }
+    if args.wait {
+        say(format_args!("{}", verdict::wait(&ApiServer::of_this_pod()?)?));
     }
     Ok(())
 }
 
 /// Returns the outcome in words.
 fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
-    let (network, settings) = read(&args.file)?;
+    let wanted = read(&args.file)?;
     let (api, start) = (ApiServer::of_this_pod()?, Instant::now());
     loop {
-        let error = match attempt(&api, &network, &settings, args.again) {
+        let error = match attempt(&api, &wanted, args.again) {
             Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
@@ -81,12 +103,15 @@ fn create(args: &CreateNetwork, mut patience: Duration) -> Result<String> {
     }
 }
 
-fn attempt(api: &ApiServer, network: &ClusterNetwork, settings: &Settings, again: bool) -> Result<String> {
+fn attempt(api: &ApiServer, mounted: &Wanted, again: bool) -> Result<String> {
+    // The kubelet may mount an outdated copy, which would look like a rollback.
+    let current = mounted.revision.as_ref().map(|_| read_config_map(api)).transpose()?;
+    let Wanted { network, settings, revision } = current.as_ref().unwrap_or(mounted);
     // Read first, so that the NodeState of an agent that starts meanwhile is not taken for a trace of a deleted network.
     let had_one = !api.list(&format!("{NODES}?limit=1"))?.is_empty();
     let (existing, name) = (api.list(NETWORKS)?, network.metadata.name.as_str());
     if let Some(same) = existing.iter().find(|other| text(other, "/metadata/name") == Some(name)) {
-        return update(api, name, NetworkUpdate::new(settings, same));
+        return update(api, name, NetworkUpdate::new(settings, revision.as_deref(), same));
     }
     if !existing.is_empty() {
         return Ok(format!("the cluster has other ClusterNetworks, so {name} is not created"));
@@ -98,16 +123,16 @@ fn attempt(api: &ApiServer, network: &ClusterNetwork, settings: &Settings, again
     }
     let pools = if network.spec.pools.is_none() { pools_of_cluster(api)? } else { Vec::new() };
     // If another node is quicker, this fails and the next attempt finds the network.
-    api.create(NETWORKS, &completed(network.clone(), &pools)?)?;
+    api.create(NETWORKS, &completed(network.clone(), revision.as_deref(), &pools)?)?;
     Ok("created the ClusterNetwork".into())
 }
 
 fn update(api: &ApiServer, name: &str, update: NetworkUpdate) -> Result<String> {
     let NetworkUpdate { changed, kept, patch } = update;
     match patch.map_or(Ok(()), |patch| api.patch(&format!("{NETWORKS}/{name}"), &patch)) {
-        // A refused change must not keep the node from the network that there is. The agent reports it.
+        // Another attempt would be refused, too.
         Err(error @ ApiError::Refused { status: 400 | 403 | 422, .. }) => {
-            return Ok(format!("the ClusterNetwork was not updated: {error}"));
+            return Err(Usage(format!("the ClusterNetwork was not updated: {error}")).into());
         }
         outcome => outcome?,
     }
@@ -130,7 +155,7 @@ fn pools_of_cluster(api: &ApiServer) -> Result<Vec<Cidr>, ApiError> {
 }
 
 /// Returns a new network as an object, with the cluster's ranges as its pools and with everything that is decided once.
-fn completed(mut network: ClusterNetwork, ranges: &[Cidr]) -> Result<Value> {
+fn completed(mut network: ClusterNetwork, revision: Option<&str>, ranges: &[Cidr]) -> Result<Value> {
     network.spec.preset.get_or_insert(Preset::Flannel);
     if !ranges.is_empty() {
         let pools = ranges.iter().map(|range| serde_json::from_value::<Pool>(json!({"cidr": range})));
@@ -140,20 +165,38 @@ fn completed(mut network: ClusterNetwork, ranges: &[Cidr]) -> Result<Value> {
     network.record_defaults(None);
     network.resolve().map_err(|error| Usage(error.to_string()))?;
     let mut object = serde_json::to_value(&network)?;
-    let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object)});
+    let metadata = json!({"name": network.metadata.name, "annotations": annotations(&object, revision)});
     object.as_object_mut().map(|object| object.insert("metadata".into(), metadata));
     Ok(object)
 }
 
-/// Reads the network, and the keys that it names.
-fn read(file: &Path) -> Result<(ClusterNetwork, Settings), Usage> {
+fn read(file: &Path) -> Result<Wanted, Usage> {
     let name = file.display().to_string();
-    let text = fs::read_to_string(file).map_err(|error| Usage(format!("{name}: cannot be read: {error}")))?;
-    let objects = object::parse(&name, &text).map_err(|error| Usage(error.to_string()))?;
-    match objects.into_iter().next() {
-        Some(Object::ClusterNetwork(network)) => Ok((network, Settings::from_yaml(&text).map_err(Usage)?)),
-        _ => Err(Usage(format!("{name}: the file contains no ClusterNetwork"))),
-    }
+    parse(
+        &name,
+        &fs::read_to_string(file).map_err(|error| Usage(format!("{name}: cannot be read: {error}")))?,
+    )
+}
+
+fn read_config_map(api: &ApiServer) -> Result<Wanted> {
+    let maps =
+        api.list(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps?fieldSelector=metadata.name%3Dtartan"))?;
+    Ok(parse(
+        "ConfigMap tartan",
+        maps.first().and_then(|map| text(map, "/data/network.yaml")).unwrap_or_default(),
+    )?)
+}
+
+fn parse(name: &str, text: &str) -> Result<Wanted, Usage> {
+    let objects = object::parse(name, text).map_err(|error| Usage(error.to_string()))?;
+    let Some(Object::ClusterNetwork(network)) = objects.into_iter().next() else {
+        return Err(Usage(format!("{name}: the file contains no ClusterNetwork")));
+    };
+    Ok(Wanted {
+        network,
+        settings: Settings::from_yaml(text).map_err(Usage)?,
+        revision: revision_in(text).map(Into::into),
+    })
 }
 
 #[cfg(test)]
@@ -167,7 +210,7 @@ mod tests {
         let created = |spec: &str, ranges: &[Cidr]| {
             let head = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
             fs::write(&file, format!("{head}spec: {spec}\n")).unwrap();
-            completed(read(&file).unwrap().0, ranges).unwrap()["spec"].take()
+            completed(read(&file).unwrap().network, None, ranges).unwrap()["spec"].take()
         };
         assert_eq!(created("{}", &[]), json!({"preset": "flannel", "fastPath": "auto", "flowLog": true}));
         assert_eq!(created("{preset: weave}", &[])["encryption"], "required");

@@ -24,8 +24,13 @@ pub(crate) struct InstallCni {
 /// # Errors
 /// When it cannot be read or written.
 pub(crate) fn install_cni(args: &InstallCni) -> Result<()> {
+    install_plugin(&args.folder)
+}
+
+/// Installs the plugin in a directory, as [`install_cni`] does.
+pub(crate) fn install_plugin(folder: &Path) -> Result<()> {
     let own = env::current_exe().context("cannot find the path of this executable")?;
-    install(&own.with_file_name(PLUGIN), &args.folder)
+    install(&own.with_file_name(PLUGIN), folder)
 }
 
 fn install(plugin: &Path, folder: &Path) -> Result<()> {

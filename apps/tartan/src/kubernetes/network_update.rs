@@ -2,13 +2,14 @@
 //!
 //! An annotation has a digest of each value that came from a manifest. A key is changed only while it still has that value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use tartan_objects::apiserver;
-use tartan_objects::network::Settings;
+use tartan_objects::network::{ClusterNetwork, OMITTED_SETTINGS, Preset, Settings};
 use tartan_objects::object::{Object, ObjectKind};
 
+use super::helm_history::{self, HelmHistory};
 use super::template::sha256;
 
 const ANNOTATION: &str = "tartan.dev/manifest-digests";
@@ -23,7 +24,7 @@ type Digests = BTreeMap<String, String>;
 /// The changes to a network.
 #[derive(Debug, Default)]
 pub(super) struct NetworkUpdate {
-    /// The settings that are applied.
+    /// The settings that are applied. `null` removes a key.
     pub(super) changed: Settings,
     /// The settings that are not, because a user may have chosen the network's value.
     pub(super) kept: Settings,
@@ -31,57 +32,48 @@ pub(super) struct NetworkUpdate {
     pub(super) patch: Option<Value>,
 }
 
-/// Returns the annotations for a network that is created from the manifest.
-pub(super) fn annotations(network: &Value) -> Value {
-    let settings = Settings::of(network).0;
-    annotation(&settings.iter().map(|(key, value)| (key.clone(), digest(value))).collect())
+/// Returns the annotations for a network that is created from the manifest, with the id of its Helm revision.
+pub(super) fn annotations(network: &Value, revision: Option<&str>) -> BTreeMap<&'static str, String> {
+    let settings = Settings::of(network);
+    let digests: Digests = settings.0.iter().map(|(key, value)| (key.clone(), digest(value))).collect();
+    let history = revision.map(|id| (helm_history::ANNOTATION, HelmHistory::default().record(id, &settings)));
+    [(ANNOTATION, json!(digests).to_string())].into_iter().chain(history).collect()
 }
 
 impl NetworkUpdate {
     /// Compares the manifest's settings with a network as the API server has it.
-    pub(super) fn new(wanted: &Settings, object: &Value) -> NetworkUpdate {
-        let stored = Settings::of(object).0;
-        let network = match apiserver::read(ObjectKind::ClusterNetwork, object.clone()) {
-            Ok(Object::ClusterNetwork(network)) => Some(network),
-            _ => None,
-        };
-        let missing = network.as_ref().map(|network| wanted.missing_in(network));
+    pub(super) fn new(wanted: &Settings, revision: Option<&str>, object: &Value) -> NetworkUpdate {
+        let annotation =
+            |name: &str| object.pointer("/metadata/annotations").and_then(|all| all.get(name)?.as_str());
         // Nothing tells who chose the values of a network that an earlier release or a user has created.
-        let text = object.pointer("/metadata/annotations").and_then(|all| all.get(ANNOTATION)?.as_str());
-        let recorded: Option<Digests> = text.and_then(|text| serde_json::from_str(text).ok());
-        let (mut digests, mut update) = (recorded.clone().unwrap_or_default(), NetworkUpdate::default());
-        for (key, value) in &wanted.0 {
-            let current = stored.get(key).map(digest);
-            let differs = || stored.get(key) != Some(value);
-            if !missing.as_ref().map_or_else(differs, |missing| missing.0.contains_key(key)) {
+        let recorded: Option<Digests> =
+            annotation(ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+        let (mut digests, history) = (recorded.clone().unwrap_or_default(), HelmHistory::of(object));
+        let mut update = match revision.and_then(|id| history.rollback_to(id)) {
+            Some(earlier) => NetworkUpdate::rollback(&earlier, object, &digests),
+            None => NetworkUpdate::upgrade(wanted, object, recorded.as_ref(), &mut digests),
+        };
+        let mut result = Settings::of(object);
+        for (key, value) in &update.changed.0 {
+            if value.is_null() {
                 digests.remove(key);
-                digests.extend(current.map(|current| (key.clone(), current)));
-            } else if recorded.as_ref().is_some_and(|recorded| recorded.get(key) == current.as_ref()) {
-                update.changed.0.insert(key.clone(), value.clone());
+                result.0.remove(key);
             } else {
-                digests.insert(key.clone(), EDITED.into());
-                update.kept.0.insert(key.clone(), value.clone());
+                digests.insert(key.clone(), digest(value));
+                result.0.insert(key.clone(), value.clone());
             }
         }
-        // Another preset has other default pools, and running pods have addresses from the current ones.
-        let current = network.as_ref().and_then(|network| network.resolve().ok());
-        if let Some(current) =
-            current.filter(|_| update.changed.0.contains_key("preset") && !stored.contains_key("pools"))
-        {
-            update.changed.0.entry("pools".into()).or_insert(json!(current.pools));
-        }
-        // Pools keep their block sizes.
-        let completed = network.and_then(|network| update.changed.applied_to(&network).ok());
-        let mut completed = Settings::of(&json!(completed)).0;
-        for (key, value) in &mut update.changed.0 {
-            *value = completed.remove(key).unwrap_or(value.take());
-            digests.insert(key.clone(), digest(value));
-        }
-        update.patch = (recorded.as_ref() != Some(&digests) || !update.changed.0.is_empty()).then(|| {
+        let omitted = omitted(&result, wanted, &digests);
+        let mut annotations = BTreeMap::from([
+            (ANNOTATION, Some(json!(digests).to_string())),
+            (OMITTED_SETTINGS, (!omitted.0.is_empty()).then(|| omitted.to_spec().to_string())),
+        ]);
+        annotations.extend(revision.map(|id| (helm_history::ANNOTATION, Some(history.record(id, &result)))));
+        annotations.retain(|name, value| annotation(name) != value.as_deref());
+        update.patch = (!annotations.is_empty() || !update.changed.0.is_empty()).then(|| {
             // The version makes the patch fail if the network was edited meanwhile.
             let version = object.pointer("/metadata/resourceVersion");
-            let mut patch =
-                json!({"metadata": {"resourceVersion": version, "annotations": annotation(&digests)}});
+            let mut patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
             // An empty `spec` would count as a change of a network without one.
             if let Some(patch) = patch.as_object_mut().filter(|_| !update.changed.0.is_empty()) {
                 patch.insert("spec".into(), update.changed.to_spec());
@@ -90,10 +82,93 @@ impl NetworkUpdate {
         });
         update
     }
+
+    /// Changes the keys that the manifest names. Updates the digests of those that stay.
+    fn upgrade(
+        wanted: &Settings,
+        object: &Value,
+        recorded: Option<&Digests>,
+        digests: &mut Digests,
+    ) -> NetworkUpdate {
+        let (stored, network) = (Settings::of(object).0, network_of(object.clone()));
+        let missing = network.as_ref().map(|network| wanted.missing_in(network));
+        let mut update = NetworkUpdate::default();
+        for (key, value) in &wanted.0 {
+            let current = stored.get(key).map(digest);
+            let differs = || stored.get(key) != Some(value);
+            if !missing.as_ref().map_or_else(differs, |missing| missing.0.contains_key(key)) {
+                digests.remove(key);
+                digests.extend(current.map(|current| (key.clone(), current)));
+            } else if recorded.is_some_and(|recorded| recorded.get(key) == current.as_ref()) {
+                update.changed.0.insert(key.clone(), value.clone());
+            } else {
+                digests.insert(key.clone(), EDITED.into());
+                update.kept.0.insert(key.clone(), value.clone());
+            }
+        }
+        let Some(network) = network else { return update };
+        // Another preset has other defaults, and running pods depend on the current ones.
+        if let Some(current) = network.resolve().ok().filter(|_| update.changed.0.contains_key("preset")) {
+            if !stored.contains_key("pools") {
+                update.changed.0.entry("pools".into()).or_insert(json!(current.pools));
+            }
+            let resolve = |settings: &Settings| settings.applied_to(&network).ok()?.resolve().ok();
+            let mut keeping = update.changed.clone();
+            keeping.0.entry("attachment".into()).or_insert(json!(current.attachment));
+            // Without bridged pods, `weave` would be no segment.
+            let differs = resolve(&update.changed)
+                .is_some_and(|new| new.attachment != current.attachment && new.preset != Preset::Weave);
+            if differs && resolve(&keeping).is_some() {
+                update.changed = keeping;
+            }
+        }
+        // Pools keep their block sizes.
+        let mut completed = Settings::of(&json!(update.changed.applied_to(&network).ok())).0;
+        for (key, value) in &mut update.changed.0 {
+            *value = completed.remove(key).unwrap_or(value.take());
+        }
+        update
+    }
+
+    /// Restores the settings of an earlier revision, except for keys that a user has edited.
+    fn rollback(earlier: &Settings, object: &Value, digests: &Digests) -> NetworkUpdate {
+        let (stored, mut update) = (Settings::of(object).0, NetworkUpdate::default());
+        let keys: BTreeSet<&String> = earlier.0.keys().chain(stored.keys()).collect();
+        for key in keys.into_iter().filter(|key| earlier.0.get(*key) != stored.get(*key)) {
+            let is_edited = digests.get(key) != stored.get(key).map(digest).as_ref();
+            let list = if is_edited { &mut update.kept } else { &mut update.changed };
+            list.0.insert(key.clone(), earlier.0.get(key).cloned().unwrap_or_default());
+        }
+        update
+    }
 }
 
-fn annotation(digests: &Digests) -> Value {
-    json!({ANNOTATION: json!(digests).to_string()})
+fn network_of(object: Value) -> Option<ClusterNetwork> {
+    match apiserver::read(ObjectKind::ClusterNetwork, object) {
+        Ok(Object::ClusterNetwork(network)) => Some(network),
+        _ => None,
+    }
+}
+
+/// Returns the values from earlier manifests that the current one omits, and that a new network would not have.
+fn omitted(all: &Settings, wanted: &Settings, digests: &Digests) -> Settings {
+    let meaning = |settings: &Settings| {
+        let mut network = network_of(json!({"metadata": {"name": "default"}, "spec": settings.to_spec()}))?;
+        network.complete(None);
+        network.record_defaults(None);
+        network.resolve().ok()
+    };
+    let mut omitted = all.clone();
+    omitted.0.retain(|key, value| {
+        let mut without = all.clone();
+        without.0.remove(key);
+        // Tartan writes the first two itself, and running pods depend on them.
+        !["pools", "attachment"].contains(&key.as_str())
+            && !wanted.0.contains_key(key)
+            && digests.get(key) == Some(&digest(value))
+            && meaning(&without) != meaning(all)
+    });
+    omitted
 }
 
 fn digest(value: &Value) -> String {
@@ -106,20 +181,48 @@ mod tests {
 
     fn created(spec: Value) -> Value {
         let mut network = json!({"metadata": {"name": "default"}, "spec": spec});
-        network["metadata"]["annotations"] = annotations(&network);
+        network["metadata"]["annotations"] = json!(annotations(&network, Some("1")));
         network
     }
 
     /// Upgrades a network to a manifest with this `spec`, and returns the keys that were not applied.
     fn upgrade(network: &mut Value, spec: Value) -> String {
-        let update = NetworkUpdate::new(&Settings::of(&json!({"spec": spec})), network);
+        apply(network, None, spec)
+    }
+
+    fn apply(network: &mut Value, revision: Option<&str>, spec: Value) -> String {
+        let update = NetworkUpdate::new(&Settings::of(&json!({"spec": spec})), revision, network);
         if let Some(patch) = update.patch {
             let mut settings = Settings::of(network);
-            settings.0.extend(Settings::of(&patch).0);
-            network["spec"] = settings.to_spec();
-            network["metadata"]["annotations"] = patch["metadata"]["annotations"].clone();
+            settings.0.extend(update.changed.0);
+            network["spec"] = Settings::of(&json!({"spec": settings.to_spec()})).to_spec();
+            for (name, value) in patch["metadata"]["annotations"].as_object().unwrap() {
+                network["metadata"]["annotations"][name] = value.clone();
+            }
         }
         update.kept.keys()
+    }
+
+    #[test]
+    fn a_rollback_restores_its_revision_and_an_upgrade_keeps_omitted_keys() {
+        let canal = json!({"preset": "canal"});
+        let mut network = created(
+            json!({"preset": "canal", "fastPath": "auto", "flowLog": true, "egressToNode": "policy"}),
+        );
+        let mut first = network["spec"].clone();
+        let omitted = |network: &Value| network["metadata"]["annotations"][OMITTED_SETTINGS].clone();
+        apply(&mut network, Some("2"), json!({"preset": "canal", "encryption": "required"}));
+        apply(&mut network, Some("3"), canal.clone());
+        assert_eq!(omitted(&network), r#"{"encryption":"required"}"#);
+        let mut third = network["spec"].clone();
+        for edited in [&mut network["spec"], &mut first, &mut third] {
+            edited["mtu"] = json!(1300);
+        }
+        for (revision, expected) in [("1", &first), ("1", &first), ("3", &third), ("1", &first)] {
+            apply(&mut network, Some(revision), canal.clone());
+            assert_eq!(network["spec"], *expected, "{revision}");
+            assert_eq!(omitted(&network).is_null(), revision == "1");
+        }
     }
 
     #[test]
@@ -133,15 +236,18 @@ mod tests {
             json!({"preset": "canal", "mtu": 1400, "vxlan": vxlan, "encryption": "required"})
         );
         let again = Settings::of(&json!({"spec": {"encryption": "required"}}));
-        assert_eq!(NetworkUpdate::new(&again, &network).patch, None);
+        assert_eq!(NetworkUpdate::new(&again, None, &network).patch, None);
     }
 
     #[test]
-    fn another_preset_keeps_the_pools_and_the_keys_that_are_named_with_it() {
+    fn another_preset_keeps_the_pools_the_attachment_and_the_keys_that_are_named_with_it() {
         let mut network = created(json!({"preset": "canal"}));
         assert_eq!(upgrade(&mut network, json!({"preset": "flannel", "policy": true})), "");
         let pools = json!([{"cidr": "10.244.0.0/16", "blockSize": 24}]);
-        assert_eq!(network["spec"], json!({"preset": "flannel", "policy": true, "pools": pools}));
+        assert_eq!(
+            network["spec"],
+            json!({"preset": "flannel", "policy": true, "pools": pools, "attachment": "routed"})
+        );
     }
 
     #[test]

@@ -24,7 +24,9 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// How often a folder is emptied that others write to.
 const TRIES: usize = 10;
 /// What the agent keeps in its state folder, beside databases.
-const STATE: [&str; 18] = [
+const STATE: [&str; 20] = [
+    "docker-resolvers",
+    "docker-resolvers.new",
     "node.json",
     "node.json.new",
     "node.new",

@@ -24,6 +24,43 @@ fn import(objects: &[String]) -> (Value, String) {
 }
 
 #[test]
+fn canal_becomes_its_preset_and_keeps_its_encryption() {
+    let config = |backend: &str| {
+        let conf = json!({"Network": "10.42.0.0/16", "Backend": {"Type": backend}}).to_string();
+        let data = json!({"net-conf.json": conf, "masquerade": "false", "veth_mtu": "0"});
+        format!(
+            "---\n{}\n",
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "canal-config"}, "data": data})
+        )
+    };
+    let (spec, _) = import(&[config("vxlan")]);
+    assert_eq!(
+        json!([spec["preset"], spec["pools"][0]["cidr"], spec["masquerade"], spec["encryption"]]),
+        json!(["canal", "10.42.0.0/16", false, null])
+    );
+    assert_eq!(import(&[config("wireguard")]).0["encryption"], "required");
+    let pod = json!({"containers": [{"env": [{"name": "FELIX_WIREGUARDENABLED", "value": "1"}]}]});
+    let daemon_set = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "canal"}, "spec": {"template": {"spec": pod}}});
+    assert_eq!(import(&[config("vxlan"), format!("---\n{daemon_set}\n")]).0["encryption"], "required");
+}
+
+#[test]
+fn cni_directories_are_named_and_only_listed_values_count_as_defaults() {
+    let (_, report) = import(&[
+        object("Installation", "default", "{cni: {type: Calico, binDir: /var/lib/cni/bin}}"),
+        object(
+            "FelixConfiguration",
+            "default",
+            "{xdpEnabled: false, bpfEnforceRPF: Disabled, defaultEndpointToHostAction: Drop}",
+        ),
+    ]);
+    assert!(
+        report.contains("--set cniBinDir=/var/lib/cni/bin") && !report.contains("Calico's default"),
+        "{report}"
+    );
+}
+
+#[test]
 fn an_export_becomes_a_network_and_a_report() {
     let (spec, report) = import(&[
         object("IPPool", "pods", "{cidr: 192.168.0.0/16, ipipMode: CrossSubnet, natOutgoing: true}"),
@@ -51,7 +88,7 @@ fn an_export_becomes_a_network_and_a_report() {
     }
     assert_eq!(
         (&spec["vxlan"]["port"], &spec["bgp"]["asNumber"], spec.get("mtu")),
-        (&json!(4789), &json!(64600), None)
+        (&json!(4789), &json!(64600), Some(&json!(1456)))
     );
     for start in [
         "kept: IPPool/pods natOutgoing=true",

@@ -45,7 +45,7 @@ fn unmet(requirements: &[PathRequirement]) -> Vec<ConditionRow> {
     });
     let silent = silent_ports(ports.collect());
     let doubt = |(path, evidence): &(Path, Evidence)| match evidence {
-        Evidence::Doubt(reason) => Some(format!("{path}: {reason}")),
+        Evidence::Rejected(reason) | Evidence::Doubt(reason) => Some(format!("{path}: {reason}")),
         Evidence::ClosedPort(port) if silent.contains(port) => {
             Some(format!("{path}: a firewall blocks UDP port {}", port.port()))
         }

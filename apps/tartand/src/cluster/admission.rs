@@ -1,15 +1,19 @@
 //! Checks networks and IPPools that were written without `tartan apply`, as in Kubernetes. An edit that `apply` would refuse
-//! does not take effect: the last accepted version stays in force.
+//! does not take effect, and neither does one that would cause an outage, until a user confirms it. The last accepted version
+//! stays in force.
 
 use std::collections::BTreeMap;
+use std::task::Poll;
 
 use tartan_decide::{Conflict, Update, World, query};
 use tartan_model::{Name, NetworkName};
 use tartan_objects::calico::IpPool;
-use tartan_objects::network::ClusterNetwork;
+use tartan_objects::network::{CONFIRM, ClusterNetwork, Settings};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tracing::warn;
 
+use crate::cluster::hold;
+use crate::installation::Installation;
 use crate::state::NodeState;
 
 /// A version of a ClusterNetwork that is valid by itself.
@@ -34,6 +38,10 @@ pub struct Proposal {
     pub last_accepted: Option<Revision>,
     /// Whether the object's status calls this generation accepted. `None` if no agent has published a verdict.
     pub published: Option<bool>,
+    /// True if a user has confirmed this generation although it causes an outage.
+    pub is_confirmed: bool,
+    /// The values that earlier manifests have set, and that the current manifest omits.
+    pub omitted: Settings,
 }
 
 /// The result of checking a [`Proposal`], to be published in the object's status.
@@ -60,11 +68,13 @@ pub enum Refusal {
     NotUnderstood(String),
     /// It does not fit the nodes or the other networks.
     Conflict(String),
+    /// It would cause an outage, and no user has confirmed it.
+    Held(String),
 }
 
 /// The networks and IPPools that users have written, and which versions are in force.
-#[derive(Default)]
 pub(crate) struct Admission {
+    installation: Installation,
     networks: BTreeMap<NetworkName, Entry>,
     /// IPPools that are not in force, each with its conflict once it has been checked.
     pools: BTreeMap<Name, (IpPool, Option<Conflict>)>,
@@ -78,6 +88,10 @@ struct Entry {
 }
 
 impl Admission {
+    pub(super) fn new(installation: Installation) -> Admission {
+        Admission { installation, networks: BTreeMap::new(), pools: BTreeMap::new() }
+    }
+
     /// Receives a network, or its deletion. It takes effect with the next [`Admission::review`].
     pub(super) fn propose(&mut self, name: NetworkName, proposal: Option<Proposal>, state: &mut NodeState) {
         let old = self.networks.remove(&name);
@@ -121,7 +135,7 @@ impl Admission {
             if entry.is_checked && entry.refusal.is_none() {
                 continue;
             }
-            let refusal = entry.check(state);
+            let Poll::Ready(refusal) = entry.check(state, &self.installation) else { continue };
             if !std::mem::replace(&mut entry.is_checked, true) || refusal != entry.refusal {
                 if let Some(refusal) = &refusal {
                     warn!("ClusterNetwork {name} is not accepted: {}", refusal.reason());
@@ -148,6 +162,21 @@ impl Admission {
         });
     }
 
+    /// Returns true if a version waits for facts that can change at any time, such as a node's password.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.networks
+            .values()
+            .any(|entry| !entry.is_checked || matches!(entry.refusal, Some(Refusal::Held(_))))
+    }
+
+    /// Returns the values of a network that no manifest names any more.
+    pub(crate) fn omitted(&self, name: &str) -> Option<&Settings> {
+        self.networks
+            .iter()
+            .find(|(known, _)| known.as_str() == name)
+            .map(|(_, entry)| &entry.proposal.omitted)
+    }
+
     /// Returns the networks whose current version is not accepted, and whether an earlier one is in force.
     pub(crate) fn refused(&self) -> impl Iterator<Item = (&NetworkName, &Refusal, bool)> {
         let entries = self.networks.iter();
@@ -167,21 +196,41 @@ impl Admission {
 }
 
 impl Entry {
-    /// Applies the written network, or returns why it must not be.
-    fn check(&mut self, state: &mut NodeState) -> Option<Refusal> {
-        let written = match &self.proposal.written {
+    /// Applies the written network, or returns why it must not be. Returns `Pending` while the agent knows too little.
+    fn check(&mut self, state: &mut NodeState, installation: &Installation) -> Poll<Option<Refusal>> {
+        let Proposal { written, generation, is_confirmed, .. } = &self.proposal;
+        let written = match written {
             Ok(written) => written,
-            Err(reason) => return Some(Refusal::NotUnderstood(reason.clone())),
+            Err(reason) => return Poll::Ready(Some(Refusal::NotUnderstood(reason.clone()))),
         };
         if self.in_force.as_ref().is_none_or(|in_force| in_force.network != *written) {
-            let resolved: Vec<_> = written.resolve().into_iter().collect();
-            if let Some((_, conflict)) = query::conflicts(state.world(), &resolved, &[]) {
-                return Some(Refusal::Conflict(conflict.to_string()));
+            let (world, resolved) = (state.world(), Vec::from_iter(written.resolve()));
+            if let Some((_, conflict)) = query::conflicts(world, &resolved, &[]) {
+                return Poll::Ready(Some(Refusal::Conflict(conflict.to_string())));
+            }
+            let old = self.in_force.as_ref().and_then(|in_force| in_force.network.resolve().ok());
+            if let (Some(old), [new]) = (old, resolved.as_slice())
+                && !is_confirmed
+                && hold::is_risky(&old, new)
+            {
+                // If one agent accepts a version, all others follow. So an agent that is still starting must not decide.
+                if !world.local.in_sync() || world.local.node().is_none() {
+                    return Poll::Pending;
+                }
+                if let Some(reason) = hold::reason(world, installation, &old, new) {
+                    let confirm = format!(
+                        "kubectl annotate clusternetwork {} {CONFIRM}={generation} --overwrite",
+                        new.name
+                    );
+                    return Poll::Ready(Some(Refusal::Held(format!(
+                        "{reason}. To apply it anyway: {confirm}"
+                    ))));
+                }
             }
             apply(Object::ClusterNetwork(written.clone()), state);
         }
-        self.in_force = Some(Revision { generation: self.proposal.generation, network: written.clone() });
-        None
+        self.in_force = Some(Revision { generation: *generation, network: written.clone() });
+        Poll::Ready(None)
     }
 
     fn verdict(&self, name: &NetworkName) -> Verdict {
@@ -200,7 +249,7 @@ impl Entry {
 impl Refusal {
     /// Returns the reason in words.
     pub fn reason(&self) -> &str {
-        let (Refusal::NotUnderstood(reason) | Refusal::Conflict(reason)) = self;
+        let (Refusal::NotUnderstood(reason) | Refusal::Conflict(reason) | Refusal::Held(reason)) = self;
         reason
     }
 }

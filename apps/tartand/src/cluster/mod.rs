@@ -5,17 +5,19 @@ mod backend;
 mod barrier;
 mod entry;
 mod gossip;
+mod hold;
 #[cfg(feature = "kubernetes")]
 pub mod kube;
 pub mod kv;
 mod leave;
 mod published;
+mod separate;
 mod servers;
 mod start;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tartan_decide::{Decision, Loan, Scope, Update};
 use tartan_model::{AttachmentKey, Family, HealthSummary, NetworkName, Node};
@@ -31,10 +33,14 @@ pub use leave::LeaveRequest;
 pub(crate) use leave::names;
 pub use start::start;
 
+use crate::installation::Installation;
 use crate::state::NodeState;
 use barrier::Barriers;
 use leave::LeaveProcess;
 use published::Published;
+
+/// How often a held change of a network is checked again.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Why the agent ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +71,8 @@ pub struct ClusterSync {
     /// What people should know of the cluster.
     notes: Vec<ClusterNote>,
     admission: Admission,
+    /// When a held change is checked again.
+    review_at: Option<Instant>,
     findings: KubeFindings,
     /// Why the container runtime says that it has no network, and since when.
     runtime_error: Option<(String, Instant)>,
@@ -74,7 +82,7 @@ pub struct ClusterSync {
 }
 
 impl ClusterSync {
-    pub(crate) fn new(backend: Arc<dyn ClusterBackend>) -> ClusterSync {
+    pub(crate) fn new(backend: Arc<dyn ClusterBackend>, installation: Installation) -> ClusterSync {
         ClusterSync {
             backend,
             connection: Err("not connected yet".into()),
@@ -86,7 +94,8 @@ impl ClusterSync {
             claiming: BTreeSet::new(),
             borrowing: BTreeMap::new(),
             notes: Vec::new(),
-            admission: Admission::default(),
+            admission: Admission::new(installation),
+            review_at: None,
             findings: KubeFindings::default(),
             runtime_error: None,
             barriers: Barriers::default(),
@@ -127,6 +136,8 @@ impl ClusterSync {
             ClusterEvent::Synced => {
                 self.review(state);
                 state.apply(Update::InSync);
+                // Some changes can be checked only now.
+                self.review(state);
                 state.trim_heap_after_tick();
             }
             ClusterEvent::Unreadable(objects) => self.unreadable = objects,
@@ -163,6 +174,15 @@ impl ClusterSync {
             }
             ClusterEvent::Left(outcome) => self.note_left(outcome, state),
         }
+    }
+
+    /// Checks held changes again when that is due.
+    pub(crate) fn review_held(&mut self, state: &mut NodeState, now: Instant) {
+        if self.review_at.take_if(|at| *at <= now).is_some() {
+            self.review(state);
+        }
+        let is_waiting = state.world().local.in_sync() && self.admission.is_waiting();
+        self.review_at = is_waiting.then(|| self.review_at.unwrap_or(now + REVIEW_INTERVAL));
     }
 
     fn review(&mut self, state: &mut NodeState) {
@@ -337,6 +357,9 @@ impl ClusterSync {
 
     /// When the event loop has to tick for the cluster.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.barriers.deadline().into_iter().chain(self.leave.as_ref().map(LeaveProcess::deadline)).min()
+        [self.barriers.deadline(), self.leave.as_ref().map(LeaveProcess::deadline), self.review_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }

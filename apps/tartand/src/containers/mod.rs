@@ -3,6 +3,7 @@
 mod docker;
 mod internal;
 mod podman;
+mod resolvers;
 
 use std::convert::Infallible;
 use std::os::fd::OwnedFd;
@@ -21,9 +22,11 @@ use tartan_model::AttachmentKey;
 use crate::config::ContainerConfig;
 use crate::event::Inbox;
 use crate::metrics::Metrics;
+pub(crate) use docker::DaemonSettings;
 use docker::{DnsSetting, Docker, Driver, Shared, Watcher};
 pub use internal::InternalSubnets;
 use podman::Podman;
+pub use resolvers::ChosenResolvers;
 
 /// dockerd starts containers at once, and waits for each answer.
 const LIMITS: Limits = Limits { connections: 64, time: Duration::from_secs(20), body: 1 << 20 };
@@ -94,6 +97,11 @@ impl Containers {
         let podman = Podman::new(config.podman.clone(), inbox);
         podman.resume();
         Ok(Containers { podman, internal, docker: shared, _driver: driver, _running: running })
+    }
+
+    /// Returns the name servers that users have chosen for containers.
+    pub fn chosen_resolvers(&self) -> ChosenResolvers {
+        self.podman.resolvers.clone()
     }
 
     /// Makes no more networks in Docker, as somebody is about to remove them. Waits until none is being made.

@@ -14,6 +14,7 @@ use tartan_decide::Description;
 use tartan_model::{AttachmentKey, Runtime};
 use tracing::warn;
 
+use crate::containers::ChosenResolvers;
 use crate::event::{Event, Inbox};
 use crate::kernel::Needs;
 use crate::pods::{PodRequest, RuntimeReport};
@@ -33,11 +34,12 @@ pub(super) struct Podman {
     /// None: podman is not asked.
     socket: Option<PathBuf>,
     inbox: Inbox,
+    pub(super) resolvers: ChosenResolvers,
 }
 
 impl Podman {
     pub(super) fn new(socket: Option<PathBuf>, inbox: Inbox) -> Podman {
-        Podman { socket, inbox }
+        Podman { socket, inbox, resolvers: ChosenResolvers::default() }
     }
 
     /// Whether there is a socket. systemd starts podman's service for whoever connects to it, so nobody does without a question.
@@ -45,13 +47,22 @@ impl Podman {
         self.socket.as_ref().is_some_and(|socket| socket.exists())
     }
 
-    /// Learns the labels that an earlier agent did not.
+    /// Learns the labels that an earlier agent did not, and the name servers of all containers.
     pub(super) fn resume(&self) {
         let podman = self.clone();
         start(move || {
             let interfaces = podman.ask(|view| view.interfaces_of(Runtime::Podman)).unwrap_or_default();
-            let waiting = interfaces.into_iter().filter(|interface| interface.awaits_labels);
-            waiting.for_each(|interface| podman.learn(interface.key));
+            let (waiting, known): (Vec<_>, Vec<_>) = interfaces.into_iter().partition(|it| it.awaits_labels);
+            waiting.into_iter().for_each(|interface| podman.learn(interface.key));
+            for interface in known {
+                if let Err(error) = podman.inspect(&interface.key) {
+                    warn!(
+                        "cannot get the name servers of {} from podman: {}",
+                        interface.pod,
+                        error_chain(&error)
+                    );
+                }
+            }
         });
     }
 
@@ -67,7 +78,7 @@ impl Podman {
         loop {
             let wanted = key.clone();
             let Some(mut about) = self.ask(move |view| awaited(view, &wanted)).flatten() else { return };
-            match self.labels(key) {
+            match self.inspect(key) {
                 Ok(labels) => {
                     about.labels = labels;
                     self.inbox.put(Event::Pod(PodRequest::Describe { key: key.clone(), about }));
@@ -89,15 +100,18 @@ impl Podman {
         }
     }
 
-    /// A container's labels. There are none to be learned where podman has no socket, or does not know the container, as one of
-    /// another storage folder.
-    fn labels(&self, key: &AttachmentKey) -> Result<BTreeMap<String, String>, EngineError> {
+    /// Records a container's name servers, and returns its labels. There are none if podman has no socket, or does not know the
+    /// container, as one of another storage folder.
+    fn inspect(&self, key: &AttachmentKey) -> Result<BTreeMap<String, String>, EngineError> {
         let Some(socket) = &self.socket else { return Ok(BTreeMap::new()) };
         let path = format!("/v4.0.0/libpod/containers/{}/json", key.container);
         let container = match Engine::new(socket).get(&path, TIME) {
             Err(EngineError::Absent { .. } | EngineError::Refused { status: 404, .. }) => Value::Null,
             container => container?,
         };
+        let servers = container.pointer("/HostConfig/Dns").and_then(Value::as_array).into_iter().flatten();
+        let servers = servers.filter_map(|server| server.as_str()?.parse().ok());
+        self.resolvers.set_container(key.container.clone(), servers.collect());
         let labels = container.pointer("/Config/Labels").and_then(Value::as_object).into_iter().flatten();
         let text = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
         Ok(valid_labels(labels.filter_map(text).collect()))

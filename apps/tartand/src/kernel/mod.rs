@@ -476,6 +476,21 @@ impl KernelView {
         self.foreign_rules.blocking()
     }
 
+    /// Returns the firewalls that let pod traffic pass only because of the previous network's rules.
+    pub(crate) fn leftover_passes(&self) -> &[tartan_dataplane::LeftoverPass] {
+        &self.foreign_rules.leftover_passes
+    }
+
+    /// Returns the findings in other programs' NAT rules.
+    pub(crate) fn foreign_nat(&self) -> &tartan_dataplane::ForeignNat {
+        &self.foreign_rules.nat
+    }
+
+    /// Returns true if the host forwards all packets because the agent has enabled forwarding beside Docker's nftables backend.
+    pub(crate) fn forwards_unfiltered(&self) -> bool {
+        self.foreign_rules.forwards_unfiltered
+    }
+
     /// Returns other programs' nftables flowtables.
     pub(crate) fn flowtables(&self) -> &[String] {
         &self.foreign_rules.flowtables

@@ -10,7 +10,9 @@ use std::path::Path;
 
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 use tartan_dataplane::policy::Direction;
-use tartan_dataplane::{Connection, FastPathSetup, ForeignChain, NetnsToken, SysctlKey};
+use tartan_dataplane::{
+    Connection, FastPathSetup, ForeignChain, ForeignNat, NetnsToken, PublishedPort, SysctlKey,
+};
 use tartan_kernel::netns::{self, NetnsId};
 use tartan_kernel::{
     BpfError, CacheUsage, CachedBytes, ConnectionEvents, DenialLog, Denied, FastPathError, FdbUsage,
@@ -242,6 +244,19 @@ pub trait NodeKernel: Dataplane {
         Ok(Vec::new())
     }
 
+    /// Returns which of these host ports other programs' NAT rules take, and kube-proxy's cluster ranges.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be read.
+    fn foreign_nat(&mut self, _ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
+        Ok(ForeignNat::default())
+    }
+
+    /// Returns true if an agent has enabled IP forwarding since the last boot, and no DROP policy was set for it.
+    fn has_enabled_forwarding(&self) -> bool {
+        false
+    }
+
     /// Returns true if the result of [`NodeKernel::foreign_limit`] may have changed.
     fn has_unread_limits(&self) -> bool {
         false
@@ -444,6 +459,14 @@ impl NodeKernel for Kernel {
 
     fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
         Kernel::flowtables(self)
+    }
+
+    fn foreign_nat(&mut self, ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
+        Kernel::foreign_nat(self, ports)
+    }
+
+    fn has_enabled_forwarding(&self) -> bool {
+        Kernel::has_enabled_forwarding(self)
     }
 
     fn has_unread_limits(&self) -> bool {

@@ -4,12 +4,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tartan_api::container::NAME_SERVERS;
 use tartan_decide::{AddressOwner, query};
 use tartan_dns::{Client, Directory, NotNow, Owner};
-use tartan_model::NodeId;
+use tartan_model::{NodeId, Runtime};
 
 use crate::cluster::{ClusterBackend, Members};
-use crate::containers::InternalSubnets;
+use crate::containers::{ChosenResolvers, InternalSubnets};
 use crate::event::Inbox;
 use crate::kernel::Needs;
 use crate::name_status::NameClients;
@@ -23,8 +24,9 @@ const MEMBERS_LIFETIME: Duration = Duration::from_secs(3);
 pub(super) struct ContainerDirectory {
     inbox: Inbox,
     cluster: Arc<dyn ClusterBackend>,
-    clients: NameClients,
+    pub(super) clients: NameClients,
     internal: InternalSubnets,
+    pub(super) resolvers: ChosenResolvers,
     /// The live nodes, if the store answered, and the time at which it was asked.
     members: Mutex<Option<(Option<Members>, Instant)>>,
 }
@@ -35,8 +37,9 @@ impl ContainerDirectory {
         cluster: Arc<dyn ClusterBackend>,
         clients: NameClients,
         internal: InternalSubnets,
+        resolvers: ChosenResolvers,
     ) -> ContainerDirectory {
-        ContainerDirectory { inbox, cluster, clients, internal, members: Mutex::default() }
+        ContainerDirectory { inbox, cluster, clients, internal, resolvers, members: Mutex::default() }
     }
 
     fn ask<T: Send + 'static>(
@@ -66,11 +69,21 @@ impl ContainerDirectory {
 
 impl Directory for ContainerDirectory {
     fn client(&self, address: IpAddr) -> Client {
-        match self.clients.is_internal(address) {
+        match self.clients.get(address).map(|client| client.is_internal) {
             Some(true) => Client::InternalMember,
             Some(false) => Client::Member,
             None if self.internal.contains(address) => Client::Ignored,
             None => Client::Guest,
+        }
+    }
+
+    fn resolvers(&self, address: IpAddr) -> Vec<IpAddr> {
+        match self.clients.get(address).map(|client| client.container) {
+            Some(Some((Runtime::Podman, id))) => self.resolvers.of_podman(Some(&id)),
+            Some(Some((Runtime::Docker, _))) => self.resolvers.of_docker(),
+            // The host's own queries come from the server's address. Other guests are in Docker's own networks.
+            None if !NAME_SERVERS.contains(&address) => self.resolvers.of_docker(),
+            _ => Vec::new(),
         }
     }
 

@@ -5,6 +5,7 @@ mod firewall;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, JoinHandle};
@@ -18,7 +19,7 @@ use tartan_kernel::nft::TemporaryTable;
 use tracing::warn;
 
 use crate::cluster::ClusterBackend;
-use crate::containers::InternalSubnets;
+use crate::containers::{ChosenResolvers, InternalSubnets};
 use crate::event::{Event, Inbox};
 use crate::name_status::{NameClients, NameReport};
 use directory::ContainerDirectory;
@@ -28,6 +29,9 @@ use firewall::FirewallDrops;
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the thread reads the host's resolvers and the counters of dropped queries.
 const HOST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The file in the state directory that lists the host's resolvers which `tartan init` has copied into Docker's configuration.
+const RECORD: &str = "docker-resolvers";
 
 /// The thread that keeps the server on the node's current addresses. It ends when this is dropped.
 pub struct Names {
@@ -45,10 +49,13 @@ impl Names {
         cluster: Arc<dyn ClusterBackend>,
         clients: NameClients,
         internal: InternalSubnets,
+        resolvers: ChosenResolvers,
+        state_dir: &Path,
     ) -> anyhow::Result<Names> {
         let (stop, stopped) = channel();
-        let directory = Arc::new(ContainerDirectory::new(inbox.clone(), cluster, clients, internal));
-        let service = Service { inbox, directory, running: None };
+        let directory =
+            Arc::new(ContainerDirectory::new(inbox.clone(), cluster, clients, internal, resolvers));
+        let service = Service { inbox, directory, record: state_dir.join(RECORD), running: None };
         let thread = thread::Builder::new().name("name-service".into()).spawn(move || service.run(&stopped));
         Ok(Names { stop: Some(stop), thread: Some(thread.context("cannot start the DNS server thread")?) })
     }
@@ -65,6 +72,8 @@ impl Drop for Names {
 struct Service {
     inbox: Inbox,
     directory: Arc<ContainerDirectory>,
+    /// The path of [`RECORD`].
+    record: PathBuf,
     running: Option<Running>,
 }
 
@@ -81,13 +90,13 @@ impl Service {
         let (mut reported, mut next) = (NameReport::default(), Instant::now());
         loop {
             let mut report = reported.clone();
-            let addresses = NAME_SERVERS.into_iter().filter(is_local).collect();
-            report.failure = self.follow(addresses).err().map(|error| format!("{error:#}"));
             if Instant::now() >= next {
                 next = Instant::now() + HOST_INTERVAL;
-                report.resolvers = tartan_dns::host_resolvers().into_iter().filter(is_forwardable).collect();
+                report.resolvers = self.refresh_resolvers();
                 report.blocked_links = self.running.as_mut().map(Running::blocked_links).unwrap_or_default();
             }
+            let addresses = NAME_SERVERS.into_iter().filter(is_local).collect();
+            report.failure = self.follow(addresses).err().map(|error| format!("{error:#}"));
             if report != reported {
                 self.inbox.put(Event::Names(report.clone()));
                 reported = report;
@@ -96,6 +105,18 @@ impl Service {
                 return;
             }
         }
+    }
+
+    /// Reads the resolvers of the host and of the runtimes. Returns those that the kernel can forward to, the best first.
+    fn refresh_resolvers(&self) -> Vec<IpAddr> {
+        let (ContainerDirectory { clients, resolvers, .. }, host) =
+            (&*self.directory, tartan_dns::host_resolvers());
+        resolvers.refresh(Path::new("/"), &host, &self.record, |id| clients.has_container(id));
+        [resolvers.of_podman(None), resolvers.of_docker(), host]
+            .concat()
+            .into_iter()
+            .filter(is_forwardable)
+            .collect()
     }
 
     /// Moves the server to these addresses.
@@ -141,5 +162,6 @@ fn is_local(address: &IpAddr) -> bool {
 /// Returns true if the kernel can forward containers' queries to a resolver.
 fn is_forwardable(resolver: &IpAddr) -> bool {
     !NAME_SERVERS.contains(resolver)
+        && !resolver.is_loopback()
         && !matches!(resolver, IpAddr::V6(address) if address.is_unicast_link_local())
 }

@@ -20,6 +20,9 @@ use crate::query::View;
 /// How many peers are named; of more the number.
 pub(super) const MAX_NAMES: usize = 20;
 
+const LOCKDOWN: &str = "the kernel runs with lockdown=confidentiality, which forbids Tartan's BPF programs: guards use nftables, \
+                        and there is no fast path; lockdown=integrity allows both";
+
 /// A condition as it is reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Report {
@@ -105,6 +108,8 @@ impl View<'_> {
             ),
         }));
         reasons.extend(self.incomplete_pods());
+        reasons.extend(self.stranded_pods().filter(|_| has_peers));
+        reasons.extend(self.taken_host_ports());
         reasons.extend(self.kubernetes_reasons());
         reasons
     }
@@ -118,6 +123,19 @@ impl View<'_> {
             admits_pods: world.networks.iter().any(|network| query::admits(world, &network.name).is_ok()),
             reasons: reasons.collect(),
         }
+    }
+
+    /// Reports the routed pods of a network that has become a layer 2 segment.
+    fn stranded_pods(&self) -> Option<Report> {
+        let pods: Vec<&Endpoint> = query::stranded_pods(self.state.world()).collect();
+        let message = format!(
+            "pods that started before network {} became a layer 2 segment are cut off from other nodes; recreate them: {}",
+            pods.first()?.network,
+            names(pods.iter().map(|endpoint| &endpoint.pod))
+        );
+        let ranges = pods.iter().flat_map(|pod| &pod.addresses).copied().map(Cidr::host).collect();
+        let cuts = CutTraffic { ranges, ..CutTraffic::remote() };
+        Some(Report::new("PodsOutsideSegment", message).counting(pods.len()).cutting(Some(cuts)))
     }
 
     fn incomplete_pods(&self) -> impl Iterator<Item = Report> {
@@ -240,6 +258,9 @@ impl View<'_> {
         let no_ipv6 = StepError::NoIpv6.to_string();
         let (of_ipv6, rows): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|row| row.reason.as_ref() == Some(&no_ipv6));
+        // Without the tables, each of their elements is missing, and so is each link that waits for them.
+        let cause = rows.iter().find(|it| matches!(it.row, Row::Ruleset(_)) && it.reason.is_some()).cloned();
+        let rows = cause.map_or(rows, |ruleset| vec![ruleset]);
         let links: BTreeSet<IfName> = rows
             .iter()
             .filter_map(|missing| match &missing.row {
@@ -345,8 +366,21 @@ impl View<'_> {
         };
         let missing = self.missing_route(node).map(|cause| format!("{family}{cause}"));
         missing
+            .or_else(|| self.missing_tunnel(node))
             .or_else(|| self.other_route(node).map(Into::into))
             .or_else(|| no_keys().map(|reason| reason.to_string()))
+    }
+
+    /// Why a node does not answer, if it or this node cannot create its VXLAN device.
+    fn missing_tunnel(&self, node: &NodeId) -> Option<String> {
+        let conflict = StepError::SameTunnel.to_string();
+        let own = self.kernel.all_out_of_sync().iter().any(|(_, row)| row.reason.as_ref() == Some(&conflict));
+        let health = self.state.world().peers.get(node).and_then(|peer| peer.health.as_deref());
+        let theirs = health
+            .is_some_and(|it| it.conditions.iter().any(|it| it.message.contains("another VXLAN device")));
+        let place = if own { "this node" } else { "the peer" };
+        (own || theirs)
+            .then(|| format!("another program's VXLAN device on {place} has the network's VNI and port"))
     }
 
     /// Why a node does not answer, if packets to its pods go another way.
@@ -435,6 +469,7 @@ impl View<'_> {
         let world = self.state.world();
         let mut reports: Vec<Report> = self.passed_over_uplink().into_iter().collect();
         reports.extend(self.denial_log_failure());
+        reports.extend(self.installation.is_locked_down().then(|| Report::new("KernelLockedDown", LOCKDOWN)));
         reports.extend(self.bypassed_filters(&self.routing.report_peers(world)).iter().map(Report::of));
         let of_bgp = query::bgp_warnings(world, |node| self.has_route_to(node));
         reports.extend(of_bgp.iter().filter(|it| !matches!(it, Condition::NoSession { .. })).map(Report::of));
@@ -457,6 +492,7 @@ impl View<'_> {
         reports.extend(self.unfiltered_bridges(false));
         reports.extend(self.covered_routes());
         reports.extend(self.flowtables());
+        reports.extend(self.leftover_warnings());
         reports.extend(self.peers_needing_checksums());
         reports
     }

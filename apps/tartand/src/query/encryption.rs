@@ -64,7 +64,8 @@ impl View<'_> {
             world.peers.iter().filter_map(|peer| Some((&peer.name, query::ipsec_failure(world, peer)?)));
         let (name, reason) = peers.next()?;
         let mut message = format!(
-            "encrypted packets to peer {name} use the sleeve (userspace tunnel), not VXLAN: {reason}"
+            "encrypted packets to peer {name} use the sleeve (userspace tunnel), not VXLAN, and stop while an agent restarts or is \
+             upgraded: {reason}"
         );
         let more = peers.count();
         if more > 0 {

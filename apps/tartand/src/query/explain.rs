@@ -7,11 +7,12 @@ use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
 use tartan_decide::{RoutingState, query};
-use tartan_model::{Family, NetnsPlace, NetworkName, NodeId, Path, Protocol};
+use tartan_model::{Direction, Family, NetnsPlace, NetworkName, NodeId, Path, Protocol};
 use tartan_probe::Health;
 
 use crate::cluster::{Members, ServiceTargets};
 use crate::health::describe;
+use crate::query::leftovers::outside_cluster_range;
 use crate::query::{ClusterHealth, View};
 use crate::reply::failure;
 
@@ -51,7 +52,8 @@ impl View<'_> {
         let ends = [told.from, told.to];
         if told.verdict == Verdict::Allow {
             // A cause that a node has reported says more than the silence that probes find.
-            told.problem = health.obstacle_between(ends).or(told.problem);
+            told.problem =
+                self.taker_of(&asked, told.to).or_else(|| health.obstacle_between(ends)).or(told.problem);
             told.hint = told.hint.or_else(|| self.loss_between(ends));
             told.hint = told.hint.or_else(|| health.doubt_between(ends).filter(|_| told.problem.is_none()));
         }
@@ -126,7 +128,8 @@ impl View<'_> {
         let health = ClusterHealth::new(self, members);
         let explain = |end: &SocketAddr| {
             let (destination, port) = (Party::Address(end.ip()), end.port());
-            Ok((port, self.explain_with(&Explain { destination, port, ..asked.clone() }, &health)?))
+            let asked = Explain { destination, port, ..asked.clone() };
+            Ok((port, self.as_through_kube_proxy(&asked, self.explain_with(&asked, &health)?, &health)?))
         };
         let judged = endpoints.iter().take(MAX_PODS).map(explain).collect::<Result<Vec<_>, Failure>>()?;
         let count = judged.len();
@@ -147,6 +150,35 @@ impl View<'_> {
         };
         let reason = format!("Service {service} forwards to port {port} of {pods}: {}", told.reason);
         Ok(Explanation { reason, allowed_backends, ..told })
+    }
+
+    /// Corrects an explanation if kube-proxy masquerades the client. The server's node then sees the client's node.
+    fn as_through_kube_proxy(
+        &self,
+        asked: &Explain,
+        direct: Explanation,
+        health: &ClusterHealth<'_>,
+    ) -> Result<Explanation, Failure> {
+        let world = self.state.world();
+        let range =
+            self.kernel.foreign_nat().excluding(direct.from).filter(|_| direct.verdict == Verdict::Allow);
+        let nodes = [direct.from, direct.to].map(|address| query::node_at(world, address));
+        let is_pod = !query::is_node_address(world, direct.from);
+        let (Some(range), Some(node), true) =
+            (range, direct.client_node.clone(), is_pod && nodes[0] != nodes[1])
+        else {
+            return Ok(direct);
+        };
+        let masqueraded =
+            self.explain_with(&Explain { source: Party::Node(node), ..asked.clone() }, health)?;
+        let hint = Some(outside_cluster_range("the client is", &range));
+        let is_denied =
+            masqueraded.verdict == Verdict::Deny && masqueraded.direction == Some(Direction::Ingress);
+        Ok(if is_denied {
+            Explanation { from: direct.from, hint, ..masqueraded }
+        } else {
+            Explanation { hint, ..direct }
+        })
     }
 
     /// Whether an address is one for pods, or a node's.

@@ -66,6 +66,14 @@ impl<'a> ClusterHealth<'a> {
             conditions: self.own_conditions().into_iter().map(published).collect(),
             has_password: false,
         });
+        if self.view.state.world().peers.get(node).is_some_and(Node::runs_flannel) {
+            let row = ConditionRow {
+                code: "RunsFlannel".into(),
+                message: "it still runs flannel".into(),
+                count: 1,
+            };
+            return (HealthState::Unknown, vec![row]);
+        }
         let is_connected = self.view.is_connected(self.members.is_some());
         let Some(summary) = own.as_ref().or_else(|| self.published(node).filter(|_| is_connected)) else {
             return (HealthState::Unknown, Vec::new());

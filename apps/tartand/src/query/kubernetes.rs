@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
 use tartan_decide::query;
 use tartan_model::PodName;
+use tartan_objects::network::Settings;
 
 use crate::cluster::{Refusal, names};
 use crate::query::{Report, View};
@@ -53,16 +55,21 @@ impl View<'_> {
             );
             Report::new("CniPluginMissing", message)
         });
+        let unwritten = self.installation.unwritten_config().map(|(path, error)| {
+            let message = format!("no pod can start: cannot write {}: {error}", path.display());
+            Report::new("CniConfigMissing", message)
+        });
         let admission = self.cluster.admission();
         let networks = admission.refused().map(|(name, refusal, has_earlier)| {
             let effect = if has_earlier { "the last accepted version stays in effect" } else { "it is not used" };
-            let message = format!(
+            let message = || format!(
                 "ClusterNetwork {name} is not accepted, so {effect}: {}; correct it: kubectl edit clusternetwork {name}",
                 refusal.reason()
             );
             match refusal {
-                Refusal::NotUnderstood(_) => Report::new("ObjectNotUnderstood", message),
-                Refusal::Conflict(_) => Report::new("ObjectNotAccepted", message),
+                Refusal::NotUnderstood(_) => Report::new("ObjectNotUnderstood", message()),
+                Refusal::Conflict(_) => Report::new("ObjectNotAccepted", message()),
+                Refusal::Held(reason) => Report::new("ChangeHeld", format!("ClusterNetwork {name} is held, because {reason}")),
             }
         });
         let pools = admission.refused_pools().map(|(name, conflict)| {
@@ -71,6 +78,7 @@ impl View<'_> {
         foreign
             .into_iter()
             .chain(missing)
+            .chain(unwritten)
             .chain(self.runtime_without_network(true))
             .chain(networks)
             .chain(pools)
@@ -103,6 +111,7 @@ impl View<'_> {
             Report::new("CalicoApiUnavailable", message)
         }));
         reports.extend(self.unapplied_settings());
+        reports.extend(self.omitted_settings());
         reports.extend(query::pod_cidrs_without_pool(self.state.world()).into_iter().map(|range| {
             let message = format!(
                 "pods get no {} address, although the cluster assigns this node {range} (podCIDRs); add the range of \
@@ -132,7 +141,10 @@ impl View<'_> {
 
     /// Reports settings of the manifest that the network in force does not have.
     fn unapplied_settings(&self) -> Option<Report> {
-        let missing = self.installation.settings().missing_in(self.cluster.admission().in_force(NETWORK)?);
+        let admission = self.cluster.admission();
+        // A version that is not accepted has a condition of its own.
+        let in_force = admission.in_force(NETWORK).filter(|_| admission.refused().next().is_none())?;
+        let missing = self.installation.settings().missing_in(in_force);
         let message = format!(
             "settings of the manifest or chart are not in effect: {}; if the network's values are correct, copy them \
              to the manifest or chart; otherwise restore the manifest's values: kubectl patch clusternetwork \
@@ -142,6 +154,23 @@ impl View<'_> {
         );
         (!missing.0.is_empty())
             .then_some(Report::new("ManifestNotApplied", message).counting(missing.0.len()))
+    }
+
+    /// Reports values that an earlier manifest has set, and that stay although the current one omits their keys.
+    fn omitted_settings(&self) -> Option<Report> {
+        let admission = self.cluster.admission();
+        let current = Settings::of(&serde_json::to_value(admission.in_force(NETWORK)?).ok()?).0;
+        let mut kept = admission.omitted(NETWORK)?.clone();
+        kept.0.retain(|key, value| current.get(key) == Some(value));
+        let reset = Settings(kept.0.keys().map(|key| (key.clone(), Value::Null)).collect());
+        let message = format!(
+            "the manifest or chart omits {}, and the network keeps the earlier values {}; add them there, or reset them: \
+             kubectl patch clusternetwork {NETWORK} --type=merge --patch '{{\"spec\":{}}}'",
+            kept.keys(),
+            kept.to_spec(),
+            reset.to_spec()
+        );
+        (!kept.0.is_empty()).then_some(Report::new("ManifestOmitsSettings", message).counting(kept.0.len()))
     }
 
     /// Pools in which kube-proxy may not expect pods. It then takes them for clients outside of the cluster (`--cluster-cidr`), and

@@ -8,6 +8,7 @@ mod encryption;
 mod explain;
 mod health;
 mod kubernetes;
+mod leftovers;
 mod plan;
 mod proposal;
 mod status;

@@ -33,6 +33,8 @@ pub(super) struct BgpSpeaker {
     links: Vec<Link<Running>>,
     /// The number of the server that was started last.
     last_number: u64,
+    /// The unreachable next hops that the servers know, and `last_number` when they were sent.
+    unreachable: (u64, BTreeSet<IpAddr>),
     /// The peers whose routes are taken.
     peers: BTreeMap<IpAddr, BgpPeer>,
     passwords: Passwords,
@@ -71,6 +73,7 @@ impl BgpSpeaker {
             sink,
             links: Vec::new(),
             last_number: 0,
+            unreachable: (0, BTreeSet::new()),
             peers: BTreeMap::new(),
             passwords: Passwords::new(),
             failure: None,
@@ -293,6 +296,16 @@ impl BgpSpeaker {
     /// The servers that run, each with its place.
     fn running(&self) -> impl Iterator<Item = (&Place, &Running)> {
         self.links.iter().filter_map(|link| Some((&link.place, link.running.as_ref()?)))
+    }
+
+    /// Tells the servers to which next hops this node has no route, unless they know that already.
+    pub(super) fn set_unreachable(&mut self, next_hops: BTreeSet<IpAddr>) {
+        // A server that has started since knows none.
+        let known = (self.last_number, next_hops);
+        if known != self.unreachable {
+            self.running().for_each(|(_, running)| running.server.set_unreachable(known.1.clone()));
+            self.unreachable = known;
+        }
     }
 
     /// The peers as they are now; None if no server runs.

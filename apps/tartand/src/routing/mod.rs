@@ -160,6 +160,7 @@ impl Routing {
         let mut changed = mem::take(&mut self.changed);
         changed.extend(self.rib.take_changes());
         self.resolve_next_hops(&mut changed, kernel, now);
+        self.speaker.set_unreachable(self.resolver.unreachable().collect());
         for prefix in changed {
             let route = match self.rib.route(&prefix) {
                 Some(best) => {

@@ -14,6 +14,9 @@ use crate::routing::links::is_on_link;
 /// The interval at which next hops are looked up again. The kernel does not report which lookups a changed route affects.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The maximum number of unreachable next hops that are remembered.
+const MAX_UNREACHABLE: usize = 1024;
+
 /// The gateways of next hops that are not on a link of this node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Resolver {
@@ -61,13 +64,24 @@ impl Resolver {
         }
     }
 
+    /// Returns next hops to which the kernel has no route.
+    pub(super) fn unreachable(&self) -> impl Iterator<Item = IpAddr> {
+        self.gateways
+            .iter()
+            .filter(|(_, gateway)| gateway.is_none())
+            .map(|(address, _)| *address)
+            .take(MAX_UNREACHABLE)
+    }
+
     /// Looks up all next hops again, and forgets those that are not wanted. Returns true if a gateway has changed.
     pub(super) fn refresh(
         &mut self,
-        wanted: BTreeSet<IpAddr>,
+        mut wanted: BTreeSet<IpAddr>,
         route_to: impl FnMut(IpAddr) -> Option<RouteMatch>,
         now: Instant,
     ) -> bool {
+        // The paths with these next hops have lost to others, and must win again when there is a route.
+        wanted.extend(self.unreachable());
         let before = std::mem::take(&mut self.gateways);
         self.lookup_at = None;
         self.add(wanted, route_to, now);

@@ -347,7 +347,8 @@ impl Peer {
             (None, _) => None,
             (Some(_), None) => Some("IPsec is not supported through NAT".to_owned()),
             (Some(send), Some(_)) if send.esp_window.is_none() => Some(
-                "one of the two nodes lacks ESP with AES-GCM; load the modules xfrm_user, esp4, esp6 and gcm"
+                "one of the two nodes lacks ESP with AES-GCM, whose modules (xfrm_user, esp4, esp6, gcm) may be blocked on \
+                 purpose against vulnerabilities"
                     .to_owned(),
             ),
             (Some(_), Some(_)) => self.kernel_failure.clone(),

@@ -73,7 +73,7 @@ fn want_filter(dice: &mut Dice) -> Vec<Row> {
     let mut rows = Vec::new();
     if dice.is() {
         let [masquerade, isolation, judged, host_ports] = [(); 4].map(|()| dice.is());
-        let parts = Parts { masquerade, isolation, judged, host_ports };
+        let parts = Parts { masquerade, isolation, judged, host_ports, ..Parts::default() };
         let refuses_plain = dice.is();
         rows.push(Row::Ruleset(Ruleset { intact: true, parts: Some(parts), refuses_plain }));
         rows.extend(want_ranges(dice));

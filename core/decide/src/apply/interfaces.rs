@@ -80,7 +80,7 @@ pub(super) fn add(world: &mut World, mut attach: Attach) -> Result<Effects, Refu
     if has_other_network(world, &attach.network) {
         effects.dirty.extend(address_scopes(world, &attach.network));
     }
-    effects.dirty.extend(needs_chains(&endpoint).then_some(Scope::Node));
+    effects.dirty.extend(needs_chains(world, &endpoint).then_some(Scope::Node));
     effects.records.push(Record::Adding(endpoint));
     if is_primary && has_host_ports {
         // Host ports lead to only one interface of a container.
@@ -102,7 +102,7 @@ pub(super) fn finish_adding(world: &mut World, key: &AttachmentKey) -> Effects {
 pub(super) fn restore(world: &mut World, endpoint: Endpoint) -> Effects {
     world.ipam.restore_endpoint(&endpoint);
     let mut scopes = address_scopes(world, &endpoint.network);
-    scopes.extend(needs_chains(&endpoint).then_some(Scope::Node));
+    scopes.extend(needs_chains(world, &endpoint).then_some(Scope::Node));
     let key = endpoint.key.clone();
     let moved = world.workloads.insert(endpoint, Phase::InService);
     scopes.extend(update_claimants(world, &moved.macs, &moved.addresses));
@@ -161,7 +161,7 @@ pub(super) fn remove(world: &mut World, key: AttachmentKey) -> Effects {
     let Some((endpoint, moved)) = world.workloads.remove(&key) else { return Effects::default() };
     let mut effects = dirty(update_claimants(world, &moved.macs, &moved.addresses)).and(changed(world, &key));
     effects.dirty.extend(address_scopes(world, &endpoint.network));
-    effects.dirty.extend(needs_chains(&endpoint).then_some(Scope::Node));
+    effects.dirty.extend(needs_chains(world, &endpoint).then_some(Scope::Node));
     effects.records.push(Record::EndpointGone(key));
     for (address, block) in endpoint.addresses.iter().zip(&endpoint.blocks) {
         effects
@@ -172,8 +172,14 @@ pub(super) fn remove(world: &mut World, key: AttachmentKey) -> Effects {
 }
 
 /// Returns true if an interface needs nftables chains that the node does not always have.
-fn needs_chains(endpoint: &Endpoint) -> bool {
-    !endpoint.host_ports.is_empty() || endpoint.is_internal()
+fn needs_chains(world: &World, endpoint: &Endpoint) -> bool {
+    let served = world
+        .networks
+        .get(&endpoint.network)
+        .filter(|it| world.networks.conflict(it, &world.local).is_none());
+    !endpoint.host_ports.is_empty()
+        || endpoint.is_internal()
+        || served.is_none_or(|it| it.attachment != endpoint.attachment)
 }
 
 /// Passes a new, changed or removed interface to the policy compiler.

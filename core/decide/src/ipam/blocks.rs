@@ -43,6 +43,11 @@ pub enum NoFreeBlock {
         /// The name or ID of the node that owns the overlapping block. It may be this node.
         owner: String,
     },
+    /// The range that Kubernetes assigned to this node overlaps a block of a node that still runs Calico.
+    #[error(
+        "Calico has given a part of this node's range {0} (Node spec.podCIDRs) to another node; add a pool with a different range"
+    )]
+    PodCidrOfCalico(Cidr),
     /// No pool is open to all pods of this node.
     #[error(
         "every IPPool is disabled, selects other nodes, or is limited to specific pods; apply one for this node"
@@ -102,7 +107,8 @@ fn obstacles<'a>(world: &'a World, network: &'a Network, is_single: bool) -> imp
     let is_loan = move |name: &NetworkName, block: &Cidr| {
         may_contain_loans && *name == network.name && block.size() == 1
     };
-    world.ipam.blocks().filter(move |(name, block, _)| !is_loan(name, block)).map(|(_, block, _)| block)
+    let owned = world.ipam.blocks().filter(move |(name, block, _)| !is_loan(name, block));
+    owned.map(|(_, block, _)| block).chain(world.ipam.calico.in_use())
 }
 
 fn has_single_addresses(pool: &Pool) -> bool {
@@ -197,7 +203,7 @@ fn choose_block(world: &World, network: &NetworkName, pool: &Pool, taken: &BTree
 
 /// Returns the reason why none of these pools has a block for this node.
 fn exhausted(world: &World, pools: &[&Pool]) -> NoFreeBlock {
-    let taken = world.ipam.taken().copied().collect::<BTreeSet<Cidr>>();
+    let taken: BTreeSet<Cidr> = world.ipam.taken().chain(world.ipam.calico.in_use()).copied().collect();
     let counts: Vec<BlockCount> = pools.iter().map(|pool| tartan_ipam::count_blocks(pool, &taken)).collect();
     if counts.is_empty() {
         return NoFreeBlock::NoEligiblePool;
@@ -207,6 +213,9 @@ fn exhausted(world: &World, pools: &[&Pool]) -> NoFreeBlock {
         let blocks = world.ipam.blocks().map(|(_, block, owner)| (block, owner));
         let mut others = blocks.filter(|held| *held != (&range, &world.local.id()));
         return match others.find(|(block, _)| block.overlaps(&range)) {
+            None if world.ipam.calico.in_use().any(|block| block.overlaps(&range)) => {
+                NoFreeBlock::PodCidrOfCalico(range)
+            }
             Some((_, owner)) => NoFreeBlock::PodCidrInUse { range, owner: world.peers.name_of(owner) },
             None => NoFreeBlock::PodCidrFull(range),
         };

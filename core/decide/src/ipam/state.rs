@@ -8,6 +8,7 @@ use tartan_ipam::{BlockAddresses, is_small};
 use tartan_model::{Cidr, Endpoint, Family, LoanPurpose, NetworkName, NodeId, NodeName};
 use tartan_objects::network::Network;
 
+use crate::ipam::calico::CalicoBlocks;
 use crate::ipam::loans::{Loans, NetworkFamily};
 use crate::ipam::request::Candidates;
 use crate::maps::{assign, put};
@@ -47,6 +48,8 @@ pub struct Allocations {
     local_name: NodeName,
     /// The owner of each block, as the store has it.
     blocks: BTreeMap<NetworkName, BTreeMap<Cidr, NodeId>>,
+    /// The blocks of nodes that still run Calico.
+    pub(crate) calico: CalicoBlocks,
     /// An index of `blocks` by owner. Each list is sorted.
     owned: BTreeMap<NodeId, Vec<(NetworkName, Cidr)>>,
     /// Own blocks that are being returned to the store. New pods get no addresses from them.
@@ -83,6 +86,7 @@ impl Allocations {
             local,
             local_name,
             blocks: BTreeMap::new(),
+            calico: CalicoBlocks::default(),
             owned: BTreeMap::new(),
             returning: BTreeSet::new(),
             held: BTreeSet::new(),

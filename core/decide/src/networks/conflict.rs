@@ -1,7 +1,9 @@
 //! Detects conflicts between a network and the underlay or other networks. A node does not serve a network that has
 //! one.
 
-use tartan_model::{Attachment, Cidr, InterfaceAddress, NetworkName, Path, Pool, Vni};
+use std::net::{IpAddr, SocketAddr};
+
+use tartan_model::{Attachment, Cidr, Encryption, InterfaceAddress, NetworkName, Path, Pool, Vni};
 use tartan_objects::calico::IpPool;
 use tartan_objects::network::Network;
 use thiserror::Error;
@@ -25,6 +27,16 @@ pub enum Conflict {
         /// The subnet of a node's underlay address.
         underlay: Cidr,
     },
+    /// A pool contains an address that agents need to reach their store.
+    #[error(
+        "pool {pool} contains {server}, which agents need to reach the store; choose a pool without that address"
+    )]
+    Store { pool: Cidr, server: IpAddr },
+    /// A pool overlaps the addresses of Kubernetes Services.
+    #[error(
+        "pool {pool} overlaps {services}, the range of the cluster's Services; choose a pool outside that range"
+    )]
+    Services { pool: Cidr, services: Cidr },
     /// A pool overlaps a pool of another network.
     #[error("pool {pool} overlaps pool {other} of network {network}; give each network separate ranges")]
     Pool {
@@ -102,11 +114,16 @@ pub fn conflicts(world: &World, networks: &[Network], pools: &[IpPool]) -> Optio
     })
 }
 
-/// Returns the conflict between an IPPool and the underlay of any node, if a network would take addresses from the pool.
+/// Returns the conflict between an IPPool and the underlay, the store or the Services, if a network would take addresses from the pool.
 pub fn pool_conflict(world: &World, pool: &IpPool) -> Option<Conflict> {
     let (_, conflict) = conflicts(world, &[], std::slice::from_ref(pool))?;
     let range = pool.spec.pool()?.cidr();
-    matches!(conflict, Conflict::Underlay { pool, .. } if range.covers(&pool)).then_some(conflict)
+    let (Conflict::Underlay { pool, .. } | Conflict::Store { pool, .. } | Conflict::Services { pool, .. }) =
+        conflict
+    else {
+        return None;
+    };
+    range.covers(&pool).then_some(conflict)
 }
 
 fn proposed_conflict<'a>(
@@ -123,12 +140,34 @@ fn proposed_conflict<'a>(
     let count = network.pools.len() + others.clone().map(|other| other.pools.len()).sum::<usize>();
     let is_bridged = network.attachment == Attachment::Bridge;
     let small = new.iter().find(|pool| is_bridged && pool.has_small_blocks());
+    // Required encryption drops all unencrypted packets to the pools of every network.
+    let begins_dropping =
+        network.encryption == Encryption::Required && world.networks.encryption() != Encryption::Required;
+    let all = network.pools.iter().chain(others.clone().flat_map(|other| &other.pools));
     underlay
+        .or_else(|| service_conflict(world, &new))
+        .or_else(|| store_conflict(world, new.iter().chain(all.filter(|_| begins_dropping))))
         .or(small.map(|pool| Conflict::SmallBlocks(pool.cidr())))
         .or_else(|| internal_conflict(network))
         .or_else(|| others.find_map(|other| conflict_between(network, other)))
         .or_else(|| block_conflict(world, network))
         .or_else(|| (count > MAX_POOLS).then_some(Conflict::Pools(count)))
+}
+
+fn service_conflict(world: &World, pools: &[Pool]) -> Option<Conflict> {
+    world.local.service_ranges().iter().find_map(|services| {
+        let pool = pools.iter().find(|pool| pool.cidr().overlaps(services))?;
+        Some(Conflict::Services { pool: pool.cidr(), services: *services })
+    })
+}
+
+/// An agent that a pool has cut off from its store would never learn that the pool was removed.
+fn store_conflict<'a>(world: &World, mut pools: impl Iterator<Item = &'a Pool>) -> Option<Conflict> {
+    pools.find_map(|pool| {
+        let server =
+            world.local.store_servers().iter().map(SocketAddr::ip).find(|it| pool.cidr().contains(*it))?;
+        Some(Conflict::Store { pool: pool.cidr(), server })
+    })
 }
 
 /// Checks the pools against other networks' blocks. A block outlives its pool while pods still have addresses from it.

@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use tartan_model::{Attachment, Encryption, Endpoint, KNOWN_KINDS, Names, Node};
+use tartan_model::{Attachment, Encryption, Endpoint, Feature, KNOWN_KINDS, Names, Node};
 use tartan_objects::object::{ObjectKind, PolicyObjectKind};
 use tartan_policy::PolicyWarning;
 
 use crate::policy::host_rows;
 use crate::policy::state::PolicyInputs;
-use crate::segment::EVALUATES_STRAYS;
 use crate::{Condition, PolicyState, World};
 
 /// The kinds of enforced policies, in addition to Kubernetes NetworkPolicy.
@@ -91,7 +90,7 @@ pub(crate) fn needs_protections(inputs: PolicyInputs<'_>) -> bool {
 /// uses.
 fn lacking_protections(inputs: PolicyInputs<'_>) -> Option<Condition> {
     let is_needed = needs_protections(inputs);
-    let outdated = inputs.peers.iter().filter(|node| is_needed && node.knows < EVALUATES_STRAYS);
+    let outdated = inputs.peers.iter().filter(|node| is_needed && !node.supports(Feature::StrayPolicy));
     let nodes = Names::of(outdated.map(|node| node.name.to_string()));
     (nodes.count() > 0).then_some(Condition::LackingProtections { nodes })
 }
@@ -99,12 +98,10 @@ fn lacking_protections(inputs: PolicyInputs<'_>) -> Option<Condition> {
 /// Returns a warning about nodes whose release predates service mesh support. They deny all connections that only
 /// request rules allow.
 fn lacking_service_mesh(inputs: PolicyInputs<'_>) -> Option<Condition> {
-    /// The first value of [`KNOWN_KINDS`] that includes service mesh support.
-    const SERVICE_MESH_GENERATION: u32 = 2;
     let outdated = inputs
         .peers
         .iter()
-        .filter(|node| node.knows < SERVICE_MESH_GENERATION && inputs.networks.has_service_mesh());
+        .filter(|node| !node.supports(Feature::ServiceMesh) && inputs.networks.has_service_mesh());
     let nodes = Names::of(outdated.map(|node| node.name.to_string()));
     (nodes.count() > 0).then_some(Condition::LackingServiceMesh { nodes })
 }

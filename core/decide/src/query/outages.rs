@@ -29,6 +29,8 @@ pub struct NodeFacts {
 pub enum Evidence {
     /// The path carries packets now.
     Works,
+    /// The nodes' addresses rule the path out, for this reason.
+    Rejected(String),
     /// The path cannot be relied on, for this reason.
     Doubt(String),
     /// The path needs this UDP port, on which nothing listens yet. If the peer reports it as closed, no firewall blocks it.
@@ -86,6 +88,36 @@ impl NetworkChange<'_> {
             outages.extend(self.disturbed_pods(old, new));
         }
         outages.extend(self.unpredictable_nodes());
+        outages
+    }
+
+    /// Returns the outages that are certain, and that last until a user acts. All nodes find them alike.
+    pub fn lasting_outages(&self) -> Vec<ConditionRow> {
+        let mut outages: Vec<ConditionRow> = self.missing_passwords().into_iter().collect();
+        for (old, new) in self.pairs() {
+            // Other nodes keep their routes to the blocks of a removed pool, but a segment reaches only its pools.
+            let lasts = |it: &ConditionRow| {
+                it.code == "AttachmentChanged" || it.code == "PodsOutsidePools" && new.is_segment()
+            };
+            outages.extend(self.disturbed_pods(old, new).into_iter().filter(lasts));
+        }
+        let rejections = |requirement: &PathRequirement| {
+            let reason = |(path, evidence): &(Path, Evidence)| match evidence {
+                Evidence::Rejected(reason) => Some(format!("{path}: {reason}")),
+                _ => None,
+            };
+            Some((
+                requirement.peer.clone(),
+                requirement.any_of.iter().map(reason).collect::<Option<Vec<_>>>()?,
+            ))
+        };
+        let cut: Vec<(NodeName, Vec<String>)> = self.requirements().iter().filter_map(rejections).collect();
+        if let Some((_, reasons)) = cut.first() {
+            let peers = Names::of(cut.iter().map(|(peer, _)| peer));
+            let message =
+                format!("would cut traffic to {peers}: no path is possible ({})", reasons.join("; "));
+            outages.push(outage("NoWorkingPath", message, peers.count()));
+        }
         outages
     }
 
@@ -171,8 +203,11 @@ impl NetworkChange<'_> {
             outages.push(outage("PodsReconfigured", message, all.count()));
         }
         if old.attachment != new.attachment {
+            let cut = if new.is_segment() { "the pods of other nodes" } else { "new pods on their nodes" };
+            let kept = format!("{:?}", old.attachment).to_lowercase();
             let message = format!(
-                "would cut the running pods of network {network} ({all}) off from new pods on their nodes, because spec.attachment changes; recreate the running pods afterwards"
+                "would cut the running pods of network {network} ({all}) off from {cut}, because spec.attachment changes; \
+                 set `attachment: {kept}`, or recreate the running pods afterwards"
             );
             outages.push(outage("AttachmentChanged", message, all.count()));
         }
@@ -254,9 +289,10 @@ impl NetworkChange<'_> {
         let is_routed = path == Path::Direct && new.bgp.is_some() && self.is_in_use(peer, path);
         let routed = || tartan_paths::through_routers(own, peer, family).filter(|_| is_routed);
         let Some(selected) = choice.selected.or_else(routed) else {
-            return Evidence::Doubt(
-                choice.rejected.iter().map(|rejected| rejected.reason.to_string()).collect(),
-            );
+            let reason = choice.rejected.iter().map(|rejected| rejected.reason.to_string()).collect();
+            // Routers may connect the nodes once they have learned the routes.
+            let may_be_routed = path == Path::Direct && new.bgp.is_some();
+            return if may_be_routed { Evidence::Doubt(reason) } else { Evidence::Rejected(reason) };
         };
         if let Some(fault) =
             self.before.peers.path_state(peer, path).fault.filter(|fault| !fault.is_partial())

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tartan_api::container::NAMESPACE;
 use tartan_api::explain::{Explain, Party};
-use tartan_model::{Family, HostPort, PodName};
+use tartan_model::{Attachment, Endpoint, Family, HostPort, PodName};
 
 use crate::networks::egress;
 use crate::{Condition, ExplainError, Phase, World, addresses, containers, dns};
@@ -151,4 +151,13 @@ pub(crate) fn mixed_attachments(world: &World, from: IpAddr, to: IpAddr) -> Opti
     let is_in_segment = client.blocks.iter().any(|block| block.contains(to));
     let condition = || Condition::MixedAttachments { network: client.network.clone() };
     (is_mixed && is_in_segment).then(condition)
+}
+
+/// Returns this node's routed pods in a network that has become a layer 2 segment. Other nodes look for them on the bridge.
+pub fn stranded_pods(world: &World) -> impl Iterator<Item = &Endpoint> {
+    let is_segment = |network| world.networks.get(network).is_some_and(|it| it.is_segment());
+    world
+        .workloads
+        .interfaces()
+        .filter(move |pod| pod.attachment == Attachment::Routed && is_segment(&pod.network))
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tartan_model::{Cidr, HealthSummary, Node};
+use tartan_model::{Cidr, Feature, HealthSummary, Node};
 
 use super::{KubeMeta, KubeStatus};
 use crate::calico::{CalicoNode, NodeBgp};
@@ -10,13 +10,10 @@ use crate::erased;
 use crate::network::ApiVersion;
 
 /// The annotation with the node's health. The API server would reject a new field until the CRD is upgraded, which Helm does not do.
+/// After a downgrade, the annotation is left over from the later release.
 const HEALTH: &str = "tartan.dev/health";
-/// The first value of `knows` with that annotation. After a downgrade, the annotation is left over from the later release.
-const HEALTH_GENERATION: u32 = 4;
 /// The annotation with the node's address loans. Like the health, it needs no change of the CRD, which Helm does not upgrade.
 const LOANS: &str = "tartan.dev/address-loans";
-/// The first generation of agents that maintains this annotation.
-const LOANS_GENERATION: u32 = 5;
 
 /// What a node publishes of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,10 +72,13 @@ impl NodeState {
 
     /// Returns the node, with the health and the loans that it has published.
     pub fn node(&self) -> Node {
-        let text =
-            self.metadata.annotations.get(HEALTH).filter(|_| self.spec.node.knows >= HEALTH_GENERATION);
+        let text = self
+            .metadata
+            .annotations
+            .get(HEALTH)
+            .filter(|_| self.spec.node.supports(Feature::PublishedHealth));
         let health = text.and_then(|text| serde_json::from_str(text).ok());
-        let loans = self.metadata.annotations.get(LOANS).filter(|_| self.spec.node.knows >= LOANS_GENERATION);
+        let loans = self.metadata.annotations.get(LOANS).filter(|_| self.spec.node.supports(Feature::Loans));
         let loans = loans.and_then(|text| serde_json::from_str(text).ok());
         Node { health: health.map(HealthSummary::truncated).map(Box::new), loans, ..self.spec.node.clone() }
     }

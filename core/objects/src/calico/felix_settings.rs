@@ -5,17 +5,13 @@ use serde_json::Value;
 /// The settings that take effect.
 const SERVED: [&str; 2] = ["failsafeInboundHostPorts", "failsafeOutboundHostPorts"];
 
-/// Calico's defaults, as JSON (Calico, "Felix configuration"). Every other setting is off or empty by default.
-const DEFAULTS: [(&str, &str); 30] = [
+/// Calico's defaults, as JSON (Calico, "Felix configuration"), where Tartan behaves alike or the setting concerns only Felix itself.
+const DEFAULTS: [(&str, &str); 27] = [
     ("bpfConnectTimeLoadBalancing", "\"TCP\""),
     ("bpfExternalServiceMode", "\"Tunnel\""),
     ("bpfHostNetworkedNATWithoutCTLB", "\"Enabled\""),
     ("bpfKubeProxyIptablesCleanupEnabled", "true"),
     ("bpfLogLevel", "\"Off\""),
-    ("chainInsertMode", "\"Insert\""),
-    ("defaultEndpointToHostAction", "\"Drop\""),
-    ("healthPort", "9099"),
-    ("interfacePrefix", "\"cali\""),
     ("ipForwarding", "\"Enabled\""),
     ("iptablesBackend", "\"Auto\""),
     ("iptablesFilterAllowAction", "\"Accept\""),
@@ -26,7 +22,6 @@ const DEFAULTS: [(&str, &str); 30] = [
     ("logSeverityScreen", "\"Info\""),
     ("logSeveritySys", "\"Info\""),
     ("prometheusMetricsPort", "9091"),
-    ("removeExternalRoutes", "true"),
     ("ipsetsRefreshInterval", "\"1m30s\""),
     ("iptablesRefreshInterval", "\"3m0s\""),
     ("routeRefreshInterval", "\"1m30s\""),
@@ -34,11 +29,19 @@ const DEFAULTS: [(&str, &str); 30] = [
     // Calico itself writes this value into the object `default`.
     ("reportingInterval", "\"0s\""),
     ("serviceLoopPrevention", "\"Drop\""),
-    // Not a default, but it takes effect.
-    ("serviceLoopPrevention", "\"Disabled\""),
+    ("floatingIPs", "\"Disabled\""),
+    ("workloadSourceSpoofing", "\"Disabled\""),
+    ("allowVXLANPacketsFromWorkloads", "false"),
+    ("disableConntrackInvalidCheck", "false"),
     ("usageReportingEnabled", "true"),
-    ("vxlanVNI", "4096"),
     ("wireguardListeningPort", "51820"),
+];
+
+/// Other values that describe what Tartan does.
+const HONORED: [(&str, &str); 3] = [
+    ("serviceLoopPrevention", "\"Disabled\""),
+    ("defaultEndpointToHostAction", "\"Accept\""),
+    ("defaultEndpointToHostAction", "\"Return\""),
 ];
 
 /// Replacements, by the prefix of a setting's name.
@@ -46,7 +49,10 @@ const ADVICE: [(&str, &str); 15] = [
     ("failsafe", "did you mean failsafeInboundHostPorts or failsafeOutboundHostPorts?"),
     ("wireguard", "set `encryption: required` in the ClusterNetwork"),
     ("ipsec", "set `encryption: required` in the ClusterNetwork"),
-    ("defaultEndpointToHostAction", "set `egressToNode` in the ClusterNetwork, and write a HostEndpoint"),
+    (
+        "defaultEndpointToHostAction",
+        "pods reach their node unless an egress policy denies it; set `egressToNode: policy` in the ClusterNetwork, and write such a policy",
+    ),
     ("policySyncPathPrefix", "set `serviceMesh: true` in the ClusterNetwork"),
     ("iptablesFilterDenyAction", "denied packets are always dropped"),
     ("serviceLoopPrevention", "packets to unused Service addresses are dropped without a reply"),
@@ -60,17 +66,31 @@ const ADVICE: [(&str, &str); 15] = [
     ("flowLogs", "set `flowLog: true` in the ClusterNetwork, and run `tartan flows`"),
 ];
 
-/// Returns the replacement for a setting; None if it takes effect, or has Calico's default value.
+/// Returns true if a FelixConfiguration's value is known to be Calico's default.
+pub fn is_felix_default(key: &str, value: &Value) -> bool {
+    is_listed(&DEFAULTS, key, value)
+}
+
+fn is_listed(values: &[(&str, &str)], key: &str, value: &Value) -> bool {
+    values.iter().any(|(name, text)| *name == key && value.to_string().eq_ignore_ascii_case(text))
+}
+
+/// Returns the replacement for a setting, or `None` if Tartan does what the value says.
 pub(super) fn advice(key: &str, value: &Value) -> Option<&'static str> {
-    let text = value.to_string();
-    let defaults: Vec<&str> = DEFAULTS.iter().filter(|(name, _)| *name == key).map(|(_, it)| *it).collect();
-    let is_default = if defaults.is_empty() {
-        // An empty list of failsafe ports closes them.
-        !key.starts_with("failsafe") && ["false", "0", "\"\"", "[]", "\"Disabled\""].contains(&text.as_str())
-    } else {
-        text == "\"\"" || defaults.iter().any(|default| text.eq_ignore_ascii_case(default))
-    };
-    if SERVED.contains(&key) || value.is_null() || is_default {
+    // An empty list of failsafe ports closes them.
+    let is_unset = value.is_null()
+        || !key.starts_with("failsafe") && ["0", "\"\"", "[]"].contains(&value.to_string().as_str());
+    // Tartan lacks the features that these switches turn off, except VXLAN.
+    let is_switch = key.contains("Enabled")
+        && !key.starts_with("vxlan")
+        && !DEFAULTS.iter().any(|(name, _)| *name == key);
+    let is_off = is_switch && (*value == false || value == "Disabled");
+    if SERVED.contains(&key)
+        || is_unset
+        || is_off
+        || is_felix_default(key, value)
+        || is_listed(&HONORED, key, value)
+    {
         return None;
     }
     let known = ADVICE.iter().find(|(begin, _)| key.starts_with(begin));

@@ -1,79 +1,98 @@
-//! The settings of a ClusterNetwork that are stored under a separate key, because release 0.1.0 would reject them.
+//! The settings of a ClusterNetwork that a store keeps under separate keys, because its oldest agents would reject them.
 
 use serde::{Deserialize, Serialize};
-use tartan_model::{Encryption, Path};
+use tartan_model::{Encryption, Feature, Path};
 
-use super::{FastPath, Network, NodeSourceAddress, Spec};
+use super::{EgressToNode, FastPath, Network, NodeSourceAddress, Spec};
 
-/// What release 0.1.0 would refuse in a ClusterNetwork. Where agents of that release may read the network, this is kept beside it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transport {
-    /// All of `spec.paths`, if one of them is by the agents themselves.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub paths: Option<Vec<Path>>,
-    /// `spec.encryption`, if it is on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub encryption: Option<Encryption>,
-    /// `spec.serviceMesh`.
-    #[serde(default, rename = "serviceMesh", skip_serializing_if = "Option::is_none")]
-    pub service_mesh: Option<bool>,
-    /// `spec.fastPath`.
-    #[serde(default, rename = "fastPath", skip_serializing_if = "Option::is_none")]
-    pub fast_path: Option<FastPath>,
-    /// `spec.flowLog`.
-    #[serde(default, rename = "flowLog", skip_serializing_if = "Option::is_none")]
-    pub flow_log: Option<bool>,
-    /// `spec.nodeSourceAddress`.
-    #[serde(default, rename = "nodeSourceAddress", skip_serializing_if = "Option::is_none")]
-    pub node_source_address: Option<NodeSourceAddress>,
+/// The settings that were taken out of a ClusterNetwork. Each field has its own key in the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SeparateSettings {
+    /// `spec.egressToNode`.
+    pub egress_to_node: Option<EgressToNode>,
+    /// All other settings.
+    pub transport: Option<Transport>,
+}
+
+/// Defines [`Transport`] from the table of settings that release 0.1.0 lacks.
+macro_rules! newer_settings {
+    ($($field:ident: $type:ty = Feature::$feature:ident,)*) => {
+        /// Separately stored settings. Agents ignore the keys that they do not know.
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default, rename_all = "camelCase")]
+        pub struct Transport {
+            /// All of `spec.paths`, if one of them uses the sleeve.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub paths: Option<Vec<Path>>,
+            /// `spec.encryption`, unless it is off.
+            #[serde(skip_serializing_if = "Option::is_none")]
+            pub encryption: Option<Encryption>,
+            $(
+                #[doc = concat!("[`Spec::", stringify!($field), "`].")]
+                #[serde(skip_serializing_if = "Option::is_none")]
+                pub $field: Option<$type>,
+            )*
+        }
+
+        impl SeparateSettings {
+            /// Takes the settings out of `spec` that agents of the generation `oldest` would reject.
+            pub fn take_from(spec: &mut Spec, oldest: u32) -> SeparateSettings {
+                // The pattern is exhaustive, so a new key of `Spec` does not compile until it has a row in the table.
+                let Spec {
+                    preset: _, pools: _, fabric: _, attachment: _, vxlan: _, bgp: _, masquerade: _, masquerade_exempt: _,
+                    mtu: _, policy: _, paths, encryption, egress_to_node, $($field,)*
+                } = spec;
+                let lacks = |feature: Feature| !feature.is_in(oldest);
+                let transport = Transport {
+                    paths: paths.take_if(|all| lacks(Feature::Sleeve) && all.iter().any(|path| path.is_by_agents())),
+                    encryption: encryption.take_if(|it| lacks(Feature::Encryption) && *it != Encryption::Off),
+                    $($field: $field.take_if(|_| lacks(Feature::$feature)),)*
+                };
+                *paths = paths.take().or_else(|| transport.kernel_paths());
+                SeparateSettings {
+                    egress_to_node: egress_to_node.take_if(|_| lacks(Feature::EgressToNode)),
+                    transport: (transport != Transport::default()).then_some(transport),
+                }
+            }
+
+            /// Puts the settings back into the `spec` that they were taken from.
+            pub fn put_into(self, spec: &mut Spec) {
+                spec.egress_to_node = self.egress_to_node.or(spec.egress_to_node);
+                let Some(transport) = self.transport else { return };
+                if transport.kernel_paths() == spec.paths {
+                    spec.paths = transport.paths;
+                }
+                spec.encryption = transport.encryption.or(spec.encryption);
+                $(spec.$field = transport.$field.or(spec.$field);)*
+            }
+        }
+
+        impl Transport {
+            /// Returns the network with these settings. If an agent of release 0.1.0 has changed its paths since, they stay.
+            #[must_use]
+            pub fn complete(&self, network: Network) -> Network {
+                let paths = self.paths.clone().filter(|_| self.kernel_paths().is_none_or(|it| it == network.paths));
+                Network {
+                    paths: paths.unwrap_or(network.paths),
+                    encryption: self.encryption.unwrap_or(network.encryption),
+                    $($field: self.$field.unwrap_or(network.$field),)*
+                    ..network
+                }
+            }
+        }
+    };
+}
+
+newer_settings! {
+    service_mesh: bool = Feature::ServiceMesh,
+    fast_path: FastPath = Feature::FastPath,
+    flow_log: bool = Feature::FlowLog,
+    node_source_address: NodeSourceAddress = Feature::NodeSourceAddress,
 }
 
 impl Transport {
-    /// Takes it out of a network; None if there is nothing of it. The other paths stay, or the preset's if there are none.
-    pub fn take_from(spec: &mut Spec) -> Option<Transport> {
-        let paths = spec.paths.take_if(|paths| paths.iter().any(|path| path.is_by_agents()));
-        let encryption = spec.encryption.take_if(|encryption| *encryption != Encryption::Off);
-        let transport = Transport {
-            paths,
-            encryption,
-            service_mesh: spec.service_mesh.take(),
-            fast_path: spec.fast_path.take(),
-            flow_log: spec.flow_log.take(),
-            node_source_address: spec.node_source_address.take(),
-        };
-        spec.paths = spec.paths.take().or_else(|| transport.other_paths());
-        (transport != Transport::default()).then_some(transport)
-    }
-
-    /// Puts it back into the network that it was taken out of.
-    pub fn put_into(self, spec: &mut Spec) {
-        if self.other_paths() == spec.paths {
-            spec.paths = self.paths;
-        }
-        spec.encryption = self.encryption.or(spec.encryption);
-        spec.service_mesh = self.service_mesh.or(spec.service_mesh);
-        spec.fast_path = self.fast_path.or(spec.fast_path);
-        spec.flow_log = self.flow_log.or(spec.flow_log);
-        spec.node_source_address = self.node_source_address.or(spec.node_source_address);
-    }
-
-    /// The network with what was taken out of it. An agent of release 0.1.0 may have changed its paths since: then those hold.
-    #[must_use]
-    pub fn complete(&self, network: Network) -> Network {
-        let paths = self.paths.clone().filter(|_| self.other_paths().is_none_or(|it| it == network.paths));
-        Network {
-            paths: paths.unwrap_or(network.paths),
-            encryption: self.encryption.unwrap_or(network.encryption),
-            service_mesh: self.service_mesh.unwrap_or(network.service_mesh),
-            fast_path: self.fast_path.unwrap_or(network.fast_path),
-            flow_log: self.flow_log.unwrap_or(network.flow_log),
-            node_source_address: self.node_source_address.unwrap_or(network.node_source_address),
-            ..network
-        }
-    }
-
-    /// The paths that are not by the agents themselves; None if there are none.
-    fn other_paths(&self) -> Option<Vec<Path>> {
+    /// Returns the paths that do not use the sleeve, or `None` if there are none.
+    fn kernel_paths(&self) -> Option<Vec<Path>> {
         let paths = self.paths.iter().flatten().copied().filter(|path| !path.is_by_agents());
         Some(paths.collect::<Vec<_>>()).filter(|paths| !paths.is_empty())
     }
@@ -90,31 +109,44 @@ mod tests {
     }
 
     #[test]
-    fn what_release_0_1_0_would_refuse_is_taken_out_and_put_back() {
+    fn settings_that_release_0_1_0_rejects_are_taken_out_and_put_back() {
         let sleeve = json!(["vxlan", "sleeve"]);
         for (written, rest) in [
             (json!({"paths": sleeve, "encryption": "required"}), json!({"paths": ["vxlan"]})),
             (json!({"paths": ["vxlan", "relay"]}), json!({"paths": ["vxlan"]})),
             (json!({"paths": ["sleeve"]}), json!({})),
-            (json!({"encryption": "preferred"}), json!({})),
+            (json!({"encryption": "preferred", "egressToNode": "allow"}), json!({})),
             (json!({"policy": true, "serviceMesh": true}), json!({"policy": true})),
             (json!({"serviceMesh": false}), json!({})),
             (json!({"fastPath": "auto", "flowLog": true}), json!({})),
         ] {
             let mut network = spec(written.clone());
-            let transport = Transport::take_from(&mut network).unwrap();
+            let separate = SeparateSettings::take_from(&mut network, 0);
             assert_eq!(network, spec(rest));
-            transport.put_into(&mut network);
+            separate.put_into(&mut network);
             assert_eq!(network, spec(written));
         }
         let mut network = spec(json!({"paths": sleeve}));
-        let transport = Transport::take_from(&mut network).unwrap();
+        let separate = SeparateSettings::take_from(&mut network, 0);
         network.paths = Some(vec![Path::Direct]);
-        transport.put_into(&mut network);
+        separate.put_into(&mut network);
         assert_eq!(network.paths, Some(vec![Path::Direct]), "an agent of that release has changed them");
         let usual = json!({"paths": ["direct", "vxlan"], "encryption": "off"});
         let mut network = spec(usual.clone());
-        assert_eq!(Transport::take_from(&mut network), None);
+        assert_eq!(SeparateSettings::take_from(&mut network, 0), SeparateSettings::default());
         assert_eq!(network, spec(usual));
+    }
+
+    #[test]
+    fn a_mesh_keeps_only_the_settings_that_its_first_release_reads() {
+        let old = json!({"paths": ["sleeve"], "encryption": "required", "egressToNode": "policy", "serviceMesh": true});
+        let new = json!({"fastPath": "auto", "flowLog": true, "nodeSourceAddress": "uplink"});
+        let mut all = old.as_object().unwrap().clone();
+        all.extend(new.as_object().unwrap().clone());
+        let mut network = spec(all.clone().into());
+        let separate = SeparateSettings::take_from(&mut network, Feature::Mesh.generation());
+        assert_eq!((&network, json!(separate.transport)), (&spec(old), new));
+        separate.put_into(&mut network);
+        assert_eq!(network, spec(all.into()));
     }
 }

@@ -1,5 +1,5 @@
 //! Reads the firewall chains of other programs, so that [`tartan_dataplane::obstacles`] can find rules that drop pod
-//! traffic. Only matches on addresses, interfaces and address family are decoded; other matches become
+//! traffic. Only matches on addresses, interfaces, protocols and ports are decoded; other matches become
 //! [`Test::Unknown`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -9,9 +9,9 @@ use tartan_dataplane::policy;
 use tartan_dataplane::{ForeignChain, ForeignRule, TABLE, Test, Verdict, name_server};
 use tartan_model::{Cidr, Family};
 
-use super::docker;
 use super::socket::Nftables;
 use super::uapi::*;
+use super::{docker, xtables};
 use crate::KernelError;
 use crate::wire::{self, Attributes};
 
@@ -25,7 +25,7 @@ const MAX_RULES: usize = 20_000;
 ///
 /// # Errors
 /// Fails if nftables cannot be read.
-pub(super) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError> {
+pub(crate) fn read(nft: &mut Nftables) -> Result<Vec<ForeignChain>, KernelError> {
     let mut all = Vec::new();
     for (number, family) in FAMILIES {
         let found =
@@ -115,11 +115,11 @@ fn drops(body: &[u8]) -> bool {
     wire::find(body, NFTA_CHAIN_POLICY).and_then(number) == Some(NF_DROP.cast_unsigned())
 }
 
-fn text(body: &[u8], kind: u16) -> Option<String> {
+pub(super) fn text(body: &[u8], kind: u16) -> Option<String> {
     wire::text(wire::find(body, kind)?).map(str::to_owned)
 }
 
-fn number(value: &[u8]) -> Option<u32> {
+pub(super) fn number(value: &[u8]) -> Option<u32> {
     value.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
@@ -135,7 +135,7 @@ fn chain(family: &'static str, body: &[u8]) -> Option<ForeignChain> {
 }
 
 /// Parses a dumped rule into its table name, its chain name, and the matches and verdict that can be decoded.
-fn rule(table_family: u8, body: &[u8]) -> Option<(String, String, ForeignRule)> {
+pub(super) fn rule(table_family: u8, body: &[u8]) -> Option<(String, String, ForeignRule)> {
     let (table, chain) = (text(body, NFTA_RULE_TABLE)?, text(body, NFTA_RULE_CHAIN)?);
     let mut parser = RuleParser { family: family(table_family), ..RuleParser::default() };
     for (_, expression) in wire::attributes(wire::find(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
@@ -157,6 +157,12 @@ enum RegisterValue {
     Iifname,
     Oifname,
     Family,
+    Protocol,
+    DestinationPort,
+    /// The routing type of the destination address.
+    DestinationType,
+    /// A constant address.
+    Address(IpAddr),
     /// An address masked to a prefix: its family, true for the source or false for the destination, and the prefix
     /// length.
     Masked(Family, bool, u8),
@@ -176,6 +182,21 @@ impl RuleParser {
         let field = |kind| wire::find(data, kind);
         let register = |kind| field(kind).and_then(number).unwrap_or(u32::MAX);
         match name {
+            "payload"
+                if (
+                    register(NFTA_PAYLOAD_BASE),
+                    register(NFTA_PAYLOAD_OFFSET),
+                    register(NFTA_PAYLOAD_LEN),
+                ) == (NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2) =>
+            {
+                self.load(register(NFTA_PAYLOAD_DREG), Some(RegisterValue::DestinationPort));
+            }
+            "fib"
+                if (register(NFTA_FIB_RESULT), register(NFTA_FIB_FLAGS))
+                    == (NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR) =>
+            {
+                self.load(register(NFTA_FIB_DREG), Some(RegisterValue::DestinationType));
+            }
             "payload" => {
                 let loaded = self.family.and_then(|of| {
                     payload(
@@ -216,25 +237,44 @@ impl RuleParser {
                 self.rule.tests.push(test.unwrap_or(Test::Unknown));
             }
             "lookup" => {
-                let known = self.registers.contains_key(&register(NFTA_LOOKUP_SREG));
+                use RegisterValue::{DestinationPort, DestinationType, Protocol};
+                let loaded = self.registers.get(&register(NFTA_LOOKUP_SREG));
+                let known =
+                    loaded.is_some_and(|it| !matches!(it, Protocol | DestinationPort | DestinationType));
                 self.rule.tests.push(if known { Test::Among } else { Test::Unknown });
             }
             "immediate" if register(NFTA_IMMEDIATE_DREG) == NFT_REG_VERDICT => {
                 self.rule.verdict = field(NFTA_IMMEDIATE_DATA).and_then(verdict)
             }
             "reject" => self.rule.verdict = Some(Verdict::Drop),
-            "target" if field(NFTA_TARGET_NAME).and_then(wire::text) == Some("REJECT") => {
-                self.rule.verdict = Some(Verdict::Drop);
+            "immediate" => {
+                let value = field(NFTA_IMMEDIATE_DATA).and_then(|data| wire::find(data, NFTA_DATA_VALUE));
+                self.load(
+                    register(NFTA_IMMEDIATE_DREG),
+                    value.and_then(wire::address).map(RegisterValue::Address),
+                );
             }
-            "match" => match field(NFTA_MATCH_NAME).and_then(wire::text) {
-                Some("comment") => {}
-                Some("set") => self.rule.tests.push(Test::Among),
-                _ => self.rule.tests.push(Test::Unknown),
-            },
+            "nat" if register(NFTA_NAT_TYPE) == NFT_NAT_DNAT => {
+                let target = match self.registers.get(&register(NFTA_NAT_REG_ADDR_MIN)) {
+                    Some(RegisterValue::Address(address)) => Some(*address),
+                    _ => None,
+                };
+                self.rule.verdict = Some(Verdict::Translate(target));
+            }
+            "redir" => self.rule.verdict = Some(Verdict::Translate(None)),
+            "target" => {
+                let name = field(NFTA_TARGET_NAME).and_then(wire::text).unwrap_or_default();
+                let info = field(NFTA_TARGET_INFO).unwrap_or_default();
+                self.rule.verdict = xtables::verdict(name, register(NFTA_TARGET_REV), info, self.family);
+            }
+            "match" => {
+                let name = field(NFTA_MATCH_NAME).and_then(wire::text).unwrap_or_default();
+                let info = field(NFTA_MATCH_INFO).unwrap_or_default();
+                self.rule.tests.extend(xtables::test(name, register(NFTA_MATCH_REV), info));
+            }
             // These expressions do not affect whether the rule matches. Some overwrite a register with an unknown
             // value.
-            "meta" | "ct" | "counter" | "log" | "immediate" | "target" | "rt" | "fib" | "exthdr"
-            | "notrack" => {
+            "meta" | "ct" | "counter" | "log" | "rt" | "fib" | "exthdr" | "notrack" => {
                 if matches!(name, "ct" | "rt" | "fib" | "exthdr") {
                     self.registers.clear();
                 }
@@ -282,6 +322,11 @@ fn payload(family: Family, base: u32, offset: u32, length: u32) -> Option<Regist
         (Family::Ipv4, NFT_PAYLOAD_NETWORK_HEADER, 16) | (Family::Ipv6, NFT_PAYLOAD_NETWORK_HEADER, 24) => {
             Some(RegisterValue::Destination(family))
         }
+        (Family::Ipv4, NFT_PAYLOAD_NETWORK_HEADER, 9) | (Family::Ipv6, NFT_PAYLOAD_NETWORK_HEADER, 6)
+            if length == 1 =>
+        {
+            Some(RegisterValue::Protocol)
+        }
         _ => None,
     }
 }
@@ -291,6 +336,7 @@ fn meta(key: u32) -> Option<RegisterValue> {
         NFT_META_IIFNAME => Some(RegisterValue::Iifname),
         NFT_META_OIFNAME => Some(RegisterValue::Oifname),
         NFT_META_NFPROTO => Some(RegisterValue::Family),
+        NFT_META_L4PROTO => Some(RegisterValue::Protocol),
         _ => None,
     }
 }
@@ -327,7 +373,15 @@ fn parse_comparison(loaded: RegisterValue, op: u32, value: &[u8]) -> Option<Test
         RegisterValue::Oifname => Test::Oifname(name(value), wanted),
         RegisterValue::Family if wanted && value == [NFPROTO_IPV4] => Test::Family(Family::Ipv4),
         RegisterValue::Family if wanted && value == [NFPROTO_IPV6] => Test::Family(Family::Ipv6),
-        RegisterValue::Family => return None,
+        RegisterValue::Protocol if wanted => Test::Protocol(*value.first()?),
+        RegisterValue::DestinationPort if wanted => {
+            let port = u16::from_be_bytes(*value.first_chunk()?);
+            Test::DestinationPorts(vec![port..=port])
+        }
+        RegisterValue::DestinationType if wanted && value == u32::from(libc::RTN_LOCAL).to_ne_bytes() => {
+            Test::ToThisHost
+        }
+        _ => return None,
     })
 }
 

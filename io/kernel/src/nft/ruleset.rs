@@ -1,6 +1,8 @@
 //! Maintains the ruleset, that is, the three `tartan` tables (bridge, arp and inet): writes their chains and sets,
 //! detects changes by other processes, and adds and removes set elements.
 //!
+//! A table exists only while the node needs it. The elements of an absent table wait in memory until it is created.
+//!
 //! On Linux 6.9 and later, the tables are owned by the agent's socket (`NFT_TABLE_F_OWNER`), so that no other process
 //! can change them. They are also persistent (`NFT_TABLE_F_PERSIST`), so that they outlive the agent and the next agent
 //! can take them over.
@@ -8,17 +10,17 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use tartan_dataplane::nftables::{Holds, Table, TableFamily};
+use tartan_dataplane::nftables::{Chain, Holds, Table, TableFamily};
 use tartan_dataplane::{
-    DockerHost, Element, ForeignChain, Parts, Row, Step, StepError, TABLE, parts_of, reasons, refuses_plain,
-    ruleset,
+    DockerHost, Element, ForeignChain, ForeignNat, Notice, Parts, PublishedPort, Row, Step, StepError, TABLE,
+    parts_of, reasons, refuses_plain, ruleset,
 };
 use tartan_model::Family;
 
 use super::docker::{self, UserChains};
 use super::socket::{Batch, Nftables};
 use super::uapi::*;
-use super::{ForeignLimit, elements, foreign, limits};
+use super::{ForeignLimit, elements, foreign, foreign_nat, limits};
 use crate::wire::{self, Attributes};
 use crate::{Denied, KernelError, Refused};
 
@@ -40,9 +42,16 @@ pub(crate) struct Ruleset {
     host: DockerHost,
     /// The address families whose `FORWARD` policy must be set to DROP once Docker filters them.
     pending_drops: BTreeSet<Family>,
+    /// Returns true if the user has asked Docker not to set that policy.
+    pub(crate) is_drop_declined: fn() -> bool,
     /// The value of `host` when the chains were last written, or `None` if Docker was absent.
     docker_host: Option<DockerHost>,
-    tables: [Table; 3],
+    /// The tables that the node needs.
+    tables: Vec<Table>,
+    /// The elements of the other tables.
+    waiting: BTreeSet<Element>,
+    /// The changes of `waiting`, which the kernel does not report.
+    notices: Vec<Notice>,
     /// The table flags in use: [`OWNED`], or 0 if the kernel does not support ownership.
     flags: u32,
     /// The fingerprint of the tables just after this process wrote them.
@@ -63,8 +72,11 @@ impl Ruleset {
             docker: UserChains::default(),
             host: DockerHost::default(),
             pending_drops: BTreeSet::new(),
+            is_drop_declined: || false,
             docker_host: None,
-            tables: ruleset(parts, false, false, None),
+            tables: ruleset(parts, false, false, None).into(),
+            waiting: BTreeSet::new(),
+            notices: Vec::new(),
             flags: OWNED,
             written_fingerprint: None,
         })
@@ -79,7 +91,17 @@ impl Ruleset {
     }
 
     fn rebuild_tables(&mut self) {
-        self.tables = ruleset(self.parts, self.refuses_plain, self.uses_bpf, self.docker_host.as_ref());
+        let all = ruleset(self.parts, self.refuses_plain, self.uses_bpf, self.docker_host.as_ref());
+        self.tables = all.into_iter().filter(|table| self.needs(table.family)).collect();
+    }
+
+    fn needs(&self, family: TableFamily) -> bool {
+        self.parts.needs(family, self.uses_bpf)
+    }
+
+    /// Returns the changes of elements whose table is absent.
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.notices)
     }
 
     /// Updates the host properties that the chains for Docker depend on. Returns true if the ruleset may need to be
@@ -107,6 +129,9 @@ impl Ruleset {
         let due = self.due_drops().unwrap_or_default();
         for family in &due {
             self.pending_drops.remove(family);
+            if (self.is_drop_declined)() {
+                continue;
+            }
             match docker::drop_by_default(&mut self.nft, *family) {
                 Ok(()) => tracing::info!(
                     "set the {family} policy of FORWARD to DROP, as Docker does if it starts first"
@@ -148,14 +173,18 @@ impl Ruleset {
         let (parts, refuses_plain) =
             if intact { (self.parts, self.refuses_plain) } else { self.read_parts()? };
         let ruleset = Row::Ruleset(tartan_dataplane::Ruleset { intact, parts: Some(parts), refuses_plain });
-        let elements = self.elements()?.into_iter().map(Row::Element);
-        Ok([ruleset].into_iter().chain(elements).collect())
+        let elements = self.elements(&TableFamily::ALL)?.into_iter().chain(self.waiting.iter().cloned());
+        Ok([ruleset].into_iter().chain(elements.map(Row::Element)).collect())
     }
 
-    fn elements(&mut self) -> Result<Vec<Element>, KernelError> {
+    /// Reads the elements of these families' tables from the kernel.
+    fn elements(&mut self, families: &[TableFamily]) -> Result<Vec<Element>, KernelError> {
         let mut all = Vec::new();
-        for (family, sets) in TableFamily::ALL.map(|family| (family, self.sets(family))) {
-            for set in sets {
+        for Table { family, sets, .. } in ruleset(Parts::default(), false, false, None) {
+            // Packets fill the counter sets.
+            let managed =
+                sets.iter().filter(|set| families.contains(&family) && set.holds != Holds::Counters);
+            for set in managed.map(|set| set.name) {
                 let found =
                     self.nft.dump(NFT_MSG_GETSETELEM, family, &elements::dump_request(set), |body| {
                         let (_, list) = elements::parse_list(body)?;
@@ -206,6 +235,10 @@ impl Ruleset {
         foreign::read(&mut self.nft)
     }
 
+    pub(crate) fn foreign_nat(&mut self, ports: &[PublishedPort]) -> Result<ForeignNat, KernelError> {
+        foreign_nat::read(&mut self.nft, ports)
+    }
+
     pub(crate) fn flowtables(&mut self) -> Result<Vec<String>, KernelError> {
         foreign::flowtables(&mut self.nft)
     }
@@ -232,8 +265,10 @@ impl Ruleset {
             self.adopt();
             self.append_update(&mut batch, self.flags);
         }
+        self.update_waiting(steps);
         for add in [false, true] {
-            let elements = steps.iter().filter_map(element_of).filter(|(adds, _)| *adds == add);
+            let elements = steps.iter().filter_map(element_of);
+            let elements = elements.filter(|(adds, element)| *adds == add && self.needs(element.table));
             elements::write(&mut batch, add, &elements.map(|(_, element)| element).collect::<Vec<_>>());
         }
         let committed = self.nft.commit(&batch);
@@ -241,6 +276,8 @@ impl Ruleset {
             vec![Ok(()); steps.len()]
         } else {
             let ruleset = if writes { self.write() } else { Ok(()) };
+            // `parts` now describes tables that the kernel does not have.
+            self.written_fingerprint = self.written_fingerprint.filter(|_| ruleset.is_ok());
             self.apply_elements_separately(steps, &ruleset)
         };
         if writes {
@@ -248,6 +285,24 @@ impl Ruleset {
             self.docker = self.docker.accept_pods(&mut self.nft);
         }
         results
+    }
+
+    /// Applies the steps on elements whose table is absent.
+    fn update_waiting(&mut self, steps: &[Step]) {
+        for (add, element) in steps.iter().filter_map(element_of) {
+            if add && !self.needs(element.table) {
+                self.waiting.insert(element.clone());
+                self.notices.push(Notice::Is(Row::Element(element.clone())));
+            } else if !add && self.waiting.remove(element) {
+                self.notices.push(Notice::Gone(Row::Element(element.clone()).key()));
+            }
+        }
+    }
+
+    /// Appends messages that add the waiting elements whose table is needed now.
+    fn append_waiting(&self, batch: &mut Batch) {
+        let due: Vec<&Element> = self.waiting.iter().filter(|element| self.needs(element.table)).collect();
+        elements::write(batch, true, &due);
     }
 
     /// Takes ownership of tables that a previous agent left. The kernel does not allow adding a base chain in the
@@ -273,6 +328,10 @@ impl Ruleset {
         (self.parts, self.refuses_plain) = (parts, refuses_plain || wanted.refuses_plain);
         (self.docker, self.docker_host) = self.read_docker()?;
         self.rebuild_tables();
+        let unneeded: Vec<TableFamily> =
+            self.tables()?.into_iter().filter(|family| !self.needs(*family)).collect();
+        let elements = self.elements(&unneeded)?;
+        self.waiting.extend(elements);
         Ok(())
     }
 
@@ -280,7 +339,12 @@ impl Ruleset {
     fn read_parts(&mut self) -> Result<(Parts, bool), KernelError> {
         let chains = self.chains(TableFamily::Inet)?;
         let names = || chains.iter().map(String::as_str);
-        Ok((parts_of(names()), refuses_plain(names())))
+        let tables = self.tables()?;
+        let no_bridged_pods = !tables.contains(&TableFamily::Bridge);
+        // With BPF guards, only their elements show that the node has routed pods.
+        let no_routed_pods = !tables.contains(&TableFamily::Arp)
+            && !self.elements(&[TableFamily::Inet])?.iter().any(|element| element.value.link().is_some());
+        Ok((Parts { no_bridged_pods, no_routed_pods, ..parts_of(names()) }, refuses_plain(names())))
     }
 
     fn chains(&mut self, family: TableFamily) -> Result<Vec<String>, KernelError> {
@@ -296,6 +360,7 @@ impl Ruleset {
             batch.delete_table(family, TABLE);
         }
         self.written_fingerprint = None;
+        self.waiting.clear();
         let rules = Family::ALL.map(|family| docker::remove(&mut self.nft, family));
         let tables = self.nft.commit(&batch).map_err(first_error);
         rules.into_iter().fold(tables, Result::and).map_err(ruleset_error)
@@ -303,6 +368,9 @@ impl Ruleset {
 
     /// Appends messages that update the tables in place and delete the chains that are no longer needed.
     fn append_update(&mut self, batch: &mut Batch, flags: u32) {
+        for family in self.tables().unwrap_or_default().into_iter().filter(|family| !self.needs(*family)) {
+            batch.delete_table(family, TABLE);
+        }
         for family in TableFamily::ALL {
             // If this dump fails, leftover chains are detected by the check after the write.
             let found = self.chains(family).unwrap_or_default();
@@ -314,6 +382,7 @@ impl Ruleset {
             extra.for_each(|name| batch.delete_chain(table, name));
             batch.fill_table(table);
         }
+        self.append_waiting(batch);
     }
 
     /// Appends messages that create the tables from scratch.
@@ -322,6 +391,7 @@ impl Ruleset {
             batch.add_table(table.family, TABLE, flags);
             batch.fill_table(table);
         }
+        self.append_waiting(batch);
     }
 
     /// Writes the tables in a transaction of their own. Tables that cannot be updated in place, or that contain unknown
@@ -349,7 +419,10 @@ impl Ruleset {
                 }
             }
         }
-        Err(ruleset_error(last))
+        let existing = self.tables().unwrap_or_default();
+        let mut new = self.tables.iter().filter(|table| !existing.contains(&table.family));
+        let unsupported = new.find(|table| !supports(&mut self.nft, table));
+        Err(unsupported.map_or_else(|| ruleset_error(last), |table| StepError::NoTableFamily(table.family)))
     }
 
     /// Makes one attempt to write the tables. Returns false if they contain unknown sets or chains afterwards.
@@ -357,7 +430,8 @@ impl Ruleset {
         let mut batch = Batch::default();
         let mut kept = Vec::new();
         if recreate {
-            kept = self.elements().map_err(|error| read_error(&error))?;
+            let needed: Vec<TableFamily> = self.tables.iter().map(|table| table.family).collect();
+            kept = self.elements(&needed).map_err(|error| read_error(&error))?;
             for family in self.tables().map_err(|error| read_error(&error))? {
                 batch.delete_table(family, TABLE);
             }
@@ -377,8 +451,11 @@ impl Ruleset {
     fn record_fingerprint(&mut self) -> bool {
         let names = |table: &Table| (table.sets.len(), table.chains.len());
         let wanted: Vec<(usize, usize)> = self.tables.iter().map(names).collect();
+        let (parts, uses_bpf) = (self.parts, self.uses_bpf);
+        self.waiting.retain(|element| !parts.needs(element.table, uses_bpf));
         let found: Result<Vec<(usize, usize)>, KernelError> = TableFamily::ALL
             .into_iter()
+            .filter(|family| parts.needs(*family, uses_bpf))
             .map(|family| {
                 let sets = self.nft.dump(NFT_MSG_GETSET, family, &in_table(), if_ours)?.len();
                 Ok((sets, self.nft.dump(NFT_MSG_GETCHAIN, family, &in_table(), if_ours)?.len()))
@@ -397,7 +474,9 @@ impl Ruleset {
             let mut batch = Batch::default();
             let mut positions = Vec::new();
             for (number, step) in steps.iter().enumerate() {
-                let Some((add, element)) = element_of(step) else { continue };
+                let Some((add, element)) = element_of(step).filter(|(_, it)| self.needs(it.table)) else {
+                    continue;
+                };
                 if results.get(number).is_some_and(Result::is_ok) {
                     positions.extend(elements::write_message(&mut batch, add, &[element]).map(|_| number));
                 }
@@ -468,16 +547,20 @@ impl Ruleset {
         }
         Ok(Some(hasher.finish()))
     }
+}
 
-    /// Returns the sets whose elements the agent manages. Counter sets are excluded, because packets fill them.
-    fn sets(&self, family: TableFamily) -> Vec<&'static str> {
-        let tables = self.tables.iter().filter(|table| table.family == family);
-        tables
-            .flat_map(|table| &table.sets)
-            .filter(|set| set.holds != Holds::Counters)
-            .map(|set| set.name)
-            .collect()
-    }
+/// Returns false if the kernel lacks a table's family. The test is one transaction that creates and deletes a table.
+fn supports(nft: &mut Nftables, table: &Table) -> bool {
+    let hooked = table.chains.iter().filter(|chain| chain.base.is_some()).take(1);
+    let chains = hooked.map(|chain| Chain { rules: Vec::new(), ..chain.clone() }).collect();
+    let probe =
+        Table { family: table.family, name: format!("{TABLE}-probe").into(), sets: Vec::new(), chains };
+    let mut batch = Batch::default();
+    batch.add_table(probe.family, &probe.name, 0);
+    batch.fill_table(&probe);
+    batch.delete_table(probe.family, &probe.name);
+    let errno = nft.commit(&batch).map_err(first_error).err().map(|refused| refused.errno);
+    !matches!(errno, Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT | libc::ENOENT))
 }
 
 fn in_table() -> Attributes {

@@ -348,6 +348,8 @@ pub(crate) const NFTA_NG_TYPE: u16 = 3;
 
 // enum nft_target_attributes
 pub(crate) const NFTA_TARGET_NAME: u16 = 1;
+pub(crate) const NFTA_TARGET_REV: u16 = 2;
+pub(crate) const NFTA_TARGET_INFO: u16 = 3;
 
 // enum nft_match_attributes
 pub(crate) const NFTA_MATCH_NAME: u16 = 1;

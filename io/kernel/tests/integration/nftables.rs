@@ -52,7 +52,7 @@ fn ranges() -> Vec<Row> {
 }
 
 fn ruleset_with(masquerade: bool, isolated: bool) -> Row {
-    let parts = Parts { masquerade, isolation: isolated, judged: isolated, host_ports: false };
+    let parts = Parts { masquerade, isolation: isolated, judged: isolated, ..Parts::default() };
     Row::Ruleset(Ruleset { intact: true, parts: Some(parts), refuses_plain: false })
 }
 
@@ -149,7 +149,7 @@ fn optional_parts_are_added_and_removed() {
     // A restarted agent keeps the existing parts until it knows which ones are needed.
     let mut next = scratch.kernel();
     let mut host = next.read(&[]).unwrap();
-    let parts = Parts { masquerade: true, isolation: true, judged: true, host_ports: false };
+    let parts = Parts { masquerade: true, isolation: true, judged: true, ..Parts::default() };
     let found = Ruleset { intact: false, parts: Some(parts), refuses_plain: false };
     assert_eq!(host.rows.get(&Key::Ruleset), Some(&Row::Ruleset(found.clone())));
     let unknown = Row::Ruleset(Ruleset { intact: true, parts: None, refuses_plain: false });

@@ -227,7 +227,8 @@ fn unencrypted_packets_stay_dropped_until_all_networks_are_known() {
     for (parts, refuses_plain, expected) in unknown.into_iter().chain(known) {
         apply_ok(&mut kernel, &[create(ruleset(parts, refuses_plain))]);
         let found = rows(&mut kernel);
-        assert!(found.contains(&ruleset(all, expected)), "{found:?}");
+        let without_pods = Parts { no_bridged_pods: true, no_routed_pods: true, ..Parts::default() };
+        assert!(found.contains(&ruleset(parts.or(Some(without_pods)), expected)), "{found:?}");
         assert!(ruleset(parts, refuses_plain).matches(&found[0]));
     }
 }

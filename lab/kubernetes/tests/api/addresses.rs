@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, run};
 use tartan_model::Cidr;
 use tartan_scenarios::fill::{Fill, ONE_BLOCK, fill_beside_older_agent};
-use tartan_scenarios::{Lab, programs, programs_of_54023dff, wait_until};
+use tartan_scenarios::{Lab, programs, programs_of_54023dff, programs_of_24696540, wait_until};
 
 use crate::stage::{CATCH_UP, answers, netns, on_newest, wait_until_full};
 
@@ -68,6 +68,30 @@ fn three_nodes_fill_one_block_beside_an_older_agent() {
         let add = |node: &str, pod: &str| agents.add_pod(node, pod, &[]).is_ok();
         fill_beside_older_agent(&lab, old.path(), &add);
     });
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn older_agents_run_in_new_networks_of_each_preset() {
+    let Some((first, second)) = programs_of_54023dff().zip(programs_of_24696540()) else { return };
+    // These agents have no password.
+    for settings in
+        [&["preset=flannel"][..], &[], &["preset=calico"], &["preset=weave", "encryption=preferred"]]
+    {
+        on_newest(
+            "older",
+            &[&["10.244.1.0/24"], &["10.244.2.0/24"], &["10.244.3.0/24"]],
+            settings,
+            |agents| {
+                let lab = Lab::borrowed(&agents.name().to_string());
+                for (node, folder) in [("n1", first.path()), ("n2", &second), ("n3", &programs())] {
+                    lab.restart_agent_of(folder, node);
+                    agents.add_pod(node, &format!("on-{node}"), &[]).unwrap();
+                }
+                wait_until_full(agents);
+            },
+        );
+    }
 }
 
 /// A pod that has ended keeps its address in the API, while another pod gets it.

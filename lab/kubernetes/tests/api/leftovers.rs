@@ -111,3 +111,45 @@ fn selectors_of_pools_peers_and_host_endpoints_see_the_labels_of_nodes() {
         }
     });
 }
+
+#[test]
+fn no_address_comes_from_a_block_that_calico_has_given_to_a_node() {
+    on_newest("affinity", &[&[]], &["preset=calico"], |agents| {
+        let (group, schema) = (
+            "crd.projectcalico.org",
+            json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}),
+        );
+        let version =
+            json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}});
+        let names = json!({"kind": "BlockAffinity", "plural": "blockaffinities"});
+        let definition = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": format!("blockaffinities.{group}")},
+            "spec": {"group": group, "scope": "Cluster", "names": names, "versions": [version]},
+        });
+        agents.write(&[definition]).unwrap();
+        define_calicos_kinds(agents, |text| text);
+        let object = |kind: &str, spec: Value| json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": "old"}, "spec": spec});
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "old", "labels": {"tartan.dev/agent": "disabled"}}});
+        agents
+            .write(&[
+                object(
+                    "BlockAffinity",
+                    json!({"cidr": "192.168.0.0/26", "node": "old", "state": "confirmed"}),
+                ),
+                node,
+            ])
+            .unwrap();
+        let lab = Lab::borrowed(&agents.name().to_string());
+        lab.end_agent("n1", nix::sys::signal::Signal::SIGTERM);
+        let mut pool = object("IPPool", json!({"cidr": "192.168.0.0/25", "nodeSelector": "all()"}));
+        pool["apiVersion"] = "projectcalico.org/v3".into();
+        agents.write(&[pool]).unwrap();
+        lab.start_agent("n1");
+        wait_until("the agent warns, and has a block of the pool", CATCH_UP, || {
+            has(&lab, "IpPoolSharedWithCalico")
+                && lab.status("n1")["networks"][0]["blocks"].to_string().contains("192.168.")
+        });
+        let address = agents.add_pod("n1", "web", &[]).unwrap().addresses[0];
+        assert!("192.168.0.64/26".parse::<tartan_model::Cidr>().unwrap().contains(address), "{address}");
+    });
+}

@@ -9,6 +9,7 @@
 
 mod addresses;
 mod answers;
+mod changes;
 mod flannel;
 mod identity;
 mod leftovers;

@@ -12,8 +12,16 @@ use crate::common::{PATIENCE, Shared};
 /// CAP_NET_BIND_SERVICE, CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN (capabilities(7)).
 const CAPABILITIES: u64 = 1 << 10 | 1 << 12 | 1 << 13 | 1 << 21;
 /// What this cluster does not take while it is well. `apps/tartand/tests/integration/kube/rights.rs` shows that agents use all rights.
-const RARE: [&str; 7] =
-    ["addressblocks", "delete", "endpoints", "events", "get", "services", "services/status"];
+const RARE: [&str; 8] = [
+    "addressblocks",
+    "blockaffinities",
+    "delete",
+    "endpoints",
+    "events",
+    "get",
+    "services",
+    "services/status",
+];
 /// Policies of tiers, of which only Calico's own API server asks whether they may be read.
 const OF_TIERS: &str = "tier.";
 

@@ -3,8 +3,9 @@
 use std::fs;
 
 use serde_json::{Value, json};
+use tartan_scenarios::wait_until;
 
-use crate::common::{Restore, Shared};
+use crate::common::{PATIENCE, Restore, Shared};
 
 const CONFLIST: &str = "/etc/cni/net.d/10-tartan.conflist";
 
@@ -43,6 +44,9 @@ fn a_new_agent_restores_loopback_and_keeps_chained_plugins() {
 
     drop(replace);
     cluster.wait_until_well();
+    assert_eq!(read(), chained);
+    node.shell("rm /etc/cni/net.d/*").unwrap();
+    wait_until("the agent restores the file", PATIENCE, || file.exists());
     assert_eq!(read(), chained);
     let pods = cluster.namespace("chained");
     pods.pods(&["one@n2"]);

@@ -91,13 +91,17 @@ impl Shared {
         found.unwrap()
     }
 
-    /// Waits until all nodes are healthy and have no warning, except that the kernel lacks IPsec.
+    /// Waits until all nodes are healthy and have no warning, except about missing IPsec and keys that a test has omitted.
     #[track_caller]
     pub(crate) fn wait_until_well(&self) {
         let mut status = Value::Null;
         let is_well = holds_within(PATIENCE, || {
             status = self.json(&["tartan", "status"]);
-            let is_well = |conditions: &Vec<Value>| conditions.iter().all(|it| it["code"] == "IpsecUnusable");
+            let is_well = |conditions: &Vec<Value>| {
+                conditions
+                    .iter()
+                    .all(|it| it["code"] == "IpsecUnusable" || it["code"] == "ManifestOmitsSettings")
+            };
             self.all_nodes()
                 .iter()
                 .all(|node| status[node.name()]["conditions"].as_array().is_some_and(is_well))

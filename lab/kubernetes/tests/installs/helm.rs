@@ -6,13 +6,13 @@ use std::path::Path;
 use serde_json::json;
 use tartan_kubernetes::{NAMESPACE, Options, run};
 
-use crate::common::Shared;
 use crate::common::apps::run_applications;
+use crate::common::{Shared, ask};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
 /// The values of the chart before it had settings for directories and ports, and when it always named a preset.
 const EARLIER_VALUES: &str =
-    "{image: 'tartan:0.1.0', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
+    "{image: 'tartan:0.3.0-dev', interface: '', secrets: [], metrics: false, network: {preset: flannel}}";
 
 fn helm(cluster: &Shared, words: &[&str]) {
     run(&mut cluster.control().helm(words)).unwrap_or_else(|error| panic!("{error:#}"));
@@ -62,4 +62,31 @@ fn an_upgrade_with_the_values_of_an_earlier_chart_keeps_the_namespace_and_the_ne
     assert_eq!(cluster.json(&["get", "namespace", NAMESPACE])["status"]["phase"], "Active");
     assert_eq!(cluster.network(), expected);
     assert!(cluster.condition("n1", "ManifestNotApplied").1.contains("preset"));
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn a_held_change_fails_the_upgrade_and_a_rollback_restores_the_settings() {
+    let Some(cluster) = cluster_with_image() else { return };
+    let canal = ["tartan", CHART, "--set=network.preset=canal"];
+    helm(&cluster, &[&["install"], &canal[..]].concat());
+    let (first, pods) = (cluster.network(), cluster.namespace("held"));
+    let [one, two] = <[_; 2]>::try_from(pods.pods(&["one@n1", "two@n2"])).unwrap();
+    two.answer().unwrap();
+    let upgrade =
+        |flags: &[&str]| run(&mut cluster.control().helm(&[&["upgrade"], &canal[..], flags].concat()));
+    let error = format!("{:#}", upgrade(&["--set=network.encryption=required"]).unwrap_err());
+    assert!(error.contains("tartan.dev/confirm"), "{error}");
+    let (is_healthy, message) = cluster.condition("n1", "ChangeHeld");
+    assert!(!is_healthy && message.contains("required encryption"), "{message}");
+    assert!(ask(&one.netns, two.addresses[0], 80).is_some());
+    helm(&cluster, &["rollback", "tartan", "1", "--wait"]);
+    assert_eq!(cluster.network(), first);
+    cluster.wait_until_well();
+
+    upgrade(&["--set=network.mtu=1300"]).unwrap();
+    upgrade(&[]).unwrap();
+    assert!(cluster.condition("n1", "ManifestOmitsSettings").1.contains(r#"{"mtu":null}"#));
+    helm(&cluster, &["rollback", "tartan", "1"]);
+    assert_eq!(cluster.network(), first);
 }

@@ -133,6 +133,14 @@ fn services_get_addresses_that_routers_learn() {
     assert_eq!(reached(&cluster, "heir"), first);
     assert_eq!(addresses(&cluster, "foreign"), [] as [IpAddr; 0]);
 
+    let foreign = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.77"}]}}}).to_string();
+    namespace.ok(&["patch", "service", "heir", "--subresource=status", "--type=merge", "--patch", &foreign]);
+    wait_until("an Event names the other controller", PATIENCE, || {
+        namespace
+            .ok(&["get", "events", "--field-selector=reason=LoadBalancerAddressReplaced"])
+            .contains("service/heir")
+    });
+
     let nodes = cluster.json(&["get", "nodes"]);
     let of_node = |node: &Value| node["status"]["addresses"][0]["address"].as_str().unwrap().parse().unwrap();
     let of_nodes: Vec<IpAddr> = nodes["items"].as_array().unwrap().iter().map(of_node).collect();
@@ -147,4 +155,36 @@ fn services_get_addresses_that_routers_learn() {
             "a node's address"
         );
     }
+}
+
+#[test]
+#[ignore = "minutes: cargo xtask soak"]
+fn another_agent_takes_over_within_25_s_in_a_cluster_of_200_nodes() {
+    let Some(cluster) = install() else { return };
+    let objects = (1..=197).map(|number| {
+        let name = format!("far-{number}");
+        let node = json!({"id": format!("{number:032x}"), "name": name, "addresses": [format!("172.30.9.{number}/16")], "mtu": 1500});
+        json!({"apiVersion": "tartan.dev/v1alpha1", "kind": "NodeState", "metadata": {"name": name}, "spec": {"node": node}})
+    });
+    cluster
+        .apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects.collect::<Vec<_>>()}).to_string())
+        .unwrap();
+    wait_until("both followers stand by", PATIENCE, || {
+        let lease = cluster.json(&["get", "lease", "tartan-load-balancer", "--namespace", NAMESPACE]);
+        lease["metadata"]["annotations"]["tartan.dev/standbys"]
+            .as_str()
+            .is_some_and(|names| names.contains(' '))
+    });
+    let dead = holder(&cluster);
+    cluster.ok(&["label", "node", &dead, "tartan.dev/agent=disabled"]);
+    cluster
+        .all_nodes()
+        .iter()
+        .find(|node| node.name() == dead)
+        .unwrap()
+        .signal("tartand", Signal::SIGKILL)
+        .unwrap();
+    wait_until("another agent holds the Lease", std::time::Duration::from_secs(25), || {
+        holder(&cluster) != dead
+    });
 }

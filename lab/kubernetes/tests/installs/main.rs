@@ -13,4 +13,6 @@ mod distributions;
 mod everyday;
 mod helm;
 mod load_balancers;
+mod migration;
 mod presets;
+mod refusals;

@@ -52,7 +52,7 @@ fn caller(lab: &Lab, from: &str, to: IpAddr) -> Option<String> {
 /// Starts BIRD in one of the lab's namespaces. It ends with the lab.
 #[track_caller]
 fn start_bird(lab: &Lab, place: &str, config: &str) {
-    let (file, socket) = (lab.file("n1", "other.conf"), lab.file("n1", "other.ctl"));
+    let [file, socket] = ["conf", "ctl"].map(|end| lab.file("n1", &format!("{place}.{end}")));
     std::fs::write(&file, config).unwrap();
     let mut command = Command::new("ip");
     run_command(

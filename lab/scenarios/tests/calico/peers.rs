@@ -39,6 +39,31 @@ fn a_distant_peer_is_reached_through_its_gateway() {
 }
 
 #[test]
+fn a_longer_path_is_used_if_the_best_ones_next_hop_has_no_route() {
+    let lab = up("--nodes 1 --pods 1");
+    put(&lab, "BGPPeer", "far", "{peerIP: 192.0.2.2, asNumber: 65000, ttlSecurity: 2}");
+    lab.on_node("n1", &["ip", "route", "add", "unreachable", "203.0.113.0/24"]);
+    put(&lab, "BGPPeer", "near", "{peerIP: 172.30.255.254, asNumber: 65001}");
+    let config = |id: &str, session: &str, export: &str| {
+        format!(
+            "router id {id}; protocol device {{}} protocol static {{ ipv4; route 198.51.100.0/24 blackhole; }}
+             protocol bgp {{ {session}; neighbor 172.30.0.1 as 64512; error wait time 1, 2;
+               ipv4 {{ import none; export filter {{ {export}; accept; }}; }}; }}"
+        )
+    };
+    start_bird(
+        &lab,
+        "outside",
+        &config("192.0.2.2", "local as 65000; multihop; ttl security on", "bgp_next_hop = 203.0.113.9"),
+    );
+    start_bird(&lab, "wire", &config("192.0.2.1", "local as 65001", "bgp_path.prepend(65001)"));
+    wait_until("the shorter path is rejected, and the other is used", SOON, || {
+        lab.verb("n1", &["bgp", "routes"]).stdout.contains("no route to the next hop")
+            && route(&lab, "198.51.100.0/24").contains("via 172.30.255.254")
+    });
+}
+
+#[test]
 fn routes_with_the_own_as_are_used_only_if_allowed() {
     let lab = up("--nodes 1 --pods 1");
     put(&lab, "BGPPeer", "gateway", "{peerIP: 172.30.255.254, asNumber: 65000}");

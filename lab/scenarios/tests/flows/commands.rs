@@ -57,10 +57,13 @@ fn machines_are_reached_through_ssh() {
     let bed = Testbed::new("--preset canal");
     bed.in_client(|| bed.exchange(Type::STREAM, 10_000, bed.server(Family::Ipv4), 1, 100));
     // This stands in for ssh: it skips the options, prints a greeting, and runs the command with the host's socket.
+    // On n2, only sudo gives access to the socket.
     let directory = tempfile::tempdir().unwrap();
     let script = format!(
         "#!/bin/sh\nwhile [ \"$1\" = -o ]; do shift 2; done\n[ \"$1\" = gone ] && echo 'No route to host' >&2 && exit 255\n\
-         export TARTAN_SOCKET=/run/tartan-lab/{}/${{1#root@}}/tartand.sock\nshift\necho Welcome\nexec \"$@\"\n",
+         export TARTAN_SOCKET=/run/tartan-lab/{}/${{1#root@}}/tartand.sock\nhost=$1\nshift\necho Welcome\n\
+         [ \"$host $1\" = 'n2 tartan' ] && echo 'cannot reach the agent at x: Permission denied' >&2 && exit 3\n\
+         [ \"$1\" = sudo ] && shift 2\nexec \"$@\"\n",
         bed.lab.name()
     );
     let ssh = directory.path().join("ssh");

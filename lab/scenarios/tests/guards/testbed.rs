@@ -166,8 +166,10 @@ impl Testbed {
 
     /// Removes all guards of n1, whose agent must be dead.
     pub(crate) fn remove_guards(&self) {
-        for family in ["bridge", "arp", "inet"] {
-            self.lab.on_node("n1", &["nft", "delete", "table", family, "tartan"]);
+        for table in
+            self.lab.on_node("n1", &["nft", "list", "tables"]).lines().filter(|it| it.ends_with(" tartan"))
+        {
+            self.lab.on_node("n1", &["nft", "delete", table]);
         }
         let links = self.pod_links();
         assert!(links.values().all(|is_guarded| *is_guarded) && !links.is_empty(), "{links:?}");

@@ -10,6 +10,8 @@
 mod conventions;
 mod firewall;
 mod identity;
+mod kernel_features;
+mod leftovers;
 mod logs;
 mod neighbors;
 mod passing;

@@ -114,8 +114,10 @@ fn a_nodes_address_may_be_on_the_loopback_interface() {
         (uplink(&lab, "n1"), uplink(&lab, "n2")),
         ("lo 10.99.0.1/32".into(), "lo 10.99.0.2/32".into())
     );
-    let uplink = lab.ask("n2", &["status"])["uplink"].clone();
-    assert_eq!(uplink["mtu"], lab.ask("n1", &["status"])["uplink"]["mtu"]);
+    // Probes that were lost before n2 started can keep a node unhealthy for another moment.
+    let uplink = lab.status("n2")["uplink"].clone();
+    assert_eq!(uplink["mtu"], lab.status("n1")["uplink"]["mtu"]);
+    lab.wait_until_healthy(&["n1", "n2"]);
     assert!(uplink["mtu"].as_u64().expect("a number") < 9500, "that of the wire: {uplink}");
 }
 

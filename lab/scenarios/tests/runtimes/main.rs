@@ -10,6 +10,7 @@
 )]
 
 mod host;
+mod resolvers;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -105,6 +106,7 @@ fn containers_have_their_network(release: Release, engine: Engine, attachment: &
         host.run(&format!("{engine} rm -f {names}"));
         wait_until("the agent has no container", PATIENCE, || host.endpoints().is_empty());
     }
+    resolvers::containers_use_the_chosen_server(n1, n2);
 }
 
 /// A container that runs in a network of its engine's own, which keeps the default route.

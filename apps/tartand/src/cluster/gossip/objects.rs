@@ -1,15 +1,15 @@
-//! Reading, writing and deleting the objects that people write. Each is a record of the mesh. A ClusterNetwork's `fastPath` and
-//! `flowLog` are a second record, because older members would reject a network with those keys.
+//! Reading, writing and deleting the objects that people write. Each is a record of the mesh. A ClusterNetwork's newer
+//! settings are a second record, because older members would reject a network with those keys.
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
 use tartan_gossip::{Input, MAX_VALUE, Mesh};
-use tartan_model::{NetworkName, Pool};
-use tartan_objects::network::Transport;
+use tartan_model::{Feature, Pool};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::EntryKey;
 
 use crate::cluster::entry::{encode, not_found};
+use crate::cluster::separate;
 use crate::reply::failure;
 
 /// The objects of a kind, or the one of this name.
@@ -24,21 +24,16 @@ pub(super) fn get(mesh: &Mesh, kind: ObjectKind, name: Option<&str>) -> Result<V
 
 /// Adds the separately stored settings to a ClusterNetwork.
 fn with_settings(mesh: &Mesh, mut object: Object) -> Object {
-    if let Object::ClusterNetwork(network) = &mut object
-        && let Some(value) = mesh.record(&EntryKey::Transport(network.metadata.name.clone()).to_string())
-        && let Ok(transport) = serde_json::from_slice::<Transport>(value)
-    {
-        network.spec.fast_path = transport.fast_path;
-        network.spec.flow_log = transport.flow_log;
+    if let Object::ClusterNetwork(network) = &mut object {
+        separate::restore(network, separate::keys(&network.metadata.name).map(|key| mesh.record(&key)));
     }
     object
 }
 
-/// Returns the write that stores those settings, unless the mesh has them.
-fn put_settings(mesh: &Mesh, network: NetworkName, settings: &Transport) -> Option<Input> {
-    let key = EntryKey::Transport(network).to_string();
-    let value = (*settings != Transport::default()).then(|| encode(settings));
-    (mesh.record(&key) != value.as_deref()).then_some(Input::Put { key, value })
+/// Returns the writes that give the mesh these records, as far as it lacks them.
+fn put_all(mesh: &Mesh, records: impl IntoIterator<Item = (String, Option<Vec<u8>>)>) -> Vec<Input> {
+    let changed = records.into_iter().filter(|(key, value)| mesh.record(key) != value.as_deref());
+    changed.map(|(key, value)| Input::Put { key, value }).collect()
 }
 
 /// What has to be written for an object, if anything, and what that does.
@@ -53,37 +48,27 @@ pub(super) fn put(mesh: &Mesh, object: &Object) -> Result<(Action, Vec<Input>), 
             "spec.pools: a mesh allocates blocks automatically; remove firstBlock, lastBlock and reservations",
         ));
     }
-    let mut object = object.clone();
-    let setting = match &mut object {
-        Object::ClusterNetwork(network) => {
-            let (fast_path, flow_log) = (network.spec.fast_path.take(), network.spec.flow_log.take());
-            put_settings(
-                mesh,
-                network.metadata.name.clone(),
-                &Transport { fast_path, flow_log, ..Transport::default() },
-            )
-        }
-        _ => None,
-    };
-    let (key, text) = (EntryKey::Object(key).to_string(), encode(&object));
+    let (mut rest, mut records) = (object.clone(), Vec::new());
+    if let Object::ClusterNetwork(network) = &mut rest {
+        records.extend(separate::take(network, Feature::Mesh.generation()));
+    }
+    let (key, text) = (EntryKey::Object(key).to_string(), encode(&rest));
     if text.len() > MAX_VALUE {
         return Err(invalid(&format!(
             "the object is too large: {} bytes, the limit is {MAX_VALUE}",
             text.len()
         )));
     }
-    let old = mesh.record(&key);
     let says_the_same =
-        |old: &[u8]| Object::from_stored(kind, old).is_ok_and(|old| old.says_the_same(&object));
-    let action = match old {
-        Some(old) if setting.is_none() && says_the_same(old) => Action::Unchanged,
+        |old| Object::from_stored(kind, old).is_ok_and(|old| with_settings(mesh, old).says_the_same(object));
+    let action = match mesh.record(&key) {
+        Some(old) if says_the_same(old) => Action::Unchanged,
         Some(_) => Action::Configured,
         None => Action::Created,
     };
     // An object that says the same may come from another line, which is kept.
-    let is_written = old == Some(text.as_slice());
-    let record = (!is_written).then_some(Input::Put { key, value: Some(text) });
-    Ok((action, setting.into_iter().chain(record).collect()))
+    records.push((key, Some(text)));
+    Ok((action, put_all(mesh, records)))
 }
 
 /// Makes sure that an object was written.
@@ -100,9 +85,9 @@ pub(super) fn confirm(mesh: &Mesh, object: &Object) -> Result<(), Failure> {
 pub(super) fn delete(mesh: &Mesh, kind: ObjectKind, name: &str) -> Result<Vec<Input>, Failure> {
     get(mesh, kind, Some(name))?;
     let key = ObjectKey::new(kind, name).ok_or_else(|| not_found(kind, name))?;
-    let setting = key.network_name().and_then(|network| put_settings(mesh, network, &Transport::default()));
-    let record = Input::Put { key: EntryKey::Object(key).to_string(), value: None };
-    Ok([record].into_iter().chain(setting).collect())
+    let settings = key.network_name().into_iter().flat_map(|network| separate::keys(&network));
+    let keys: Vec<String> = [EntryKey::Object(key.clone()).to_string()].into_iter().chain(settings).collect();
+    Ok(put_all(mesh, keys.into_iter().map(|key| (key, None))))
 }
 
 /// Whether a pool says which nodes get which blocks.

@@ -5,7 +5,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tartan_objects::apiserver::{KubeMeta, KubeStatus, StatusCondition, Truth, read};
-use tartan_objects::network::ClusterNetwork;
+use tartan_objects::network::{CONFIRM, ClusterNetwork, OMITTED_SETTINGS, Settings};
 use tartan_objects::object::{Object, ObjectKind};
 
 use crate::cluster::{Proposal, Refusal, Revision, Verdict};
@@ -23,7 +23,11 @@ struct Head {
 /// Reads a ClusterNetwork with its status.
 pub(super) fn proposal(object: &Value) -> Proposal {
     let Head { metadata, status } = Head::deserialize(object).unwrap_or_default();
-    let KubeMeta { name, uid, generation, .. } = metadata;
+    let KubeMeta { name, uid, generation, annotations, .. } = metadata;
+    let is_confirmed = annotations.get(CONFIRM).is_some_and(|value| value.trim().parse() == Ok(generation));
+    let omitted: Option<Value> =
+        annotations.get(OMITTED_SETTINGS).and_then(|text| serde_json::from_str(text).ok());
+    let omitted = Settings::of(&json!({"spec": omitted}));
     let written = network(object.clone());
     let verdict = status.condition(ACCEPTED).filter(|it| it.observed_generation == Some(generation));
     let is_accepted = verdict.map(|verdict| verdict.status == Truth::True);
@@ -37,7 +41,8 @@ pub(super) fn proposal(object: &Value) -> Proposal {
     let unrecorded =
         || Some(Revision { generation, network: written.clone().ok().filter(|_| is_unrecorded)? });
     let last_accepted = recorded.or_else(unrecorded);
-    Proposal { uid, generation, written, last_accepted, published: is_accepted.filter(|_| !is_unrecorded) }
+    let published = is_accepted.filter(|_| !is_unrecorded);
+    Proposal { uid, generation, written, last_accepted, published, is_confirmed, omitted }
 }
 
 /// Returns the conditions that publish a verdict.
@@ -48,6 +53,9 @@ pub(super) fn conditions(verdict: &Verdict) -> Vec<StatusCondition> {
         None => (ACCEPTED, "the agents accepted this version".into()),
         Some(Refusal::NotUnderstood(reason)) => ("NotUnderstood", format!("{reason}{effect}")),
         Some(Refusal::Conflict(reason)) => ("Conflict", format!("{reason}{effect}")),
+        Some(Refusal::Held(reason)) => {
+            ("Held", format!("the last accepted version stays in force, because {reason}"))
+        }
     };
     let condition = |kind: &str, status: bool, reason: &str, message, generation| StatusCondition {
         kind: kind.into(),

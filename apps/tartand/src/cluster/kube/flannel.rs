@@ -65,14 +65,30 @@ fn peer(node: &KubeNode, family: Family) -> Option<(Node, Cidr)> {
 /// Returns the id from which agents derive this address for the node's tunnel. None if there is no such id: the kernel gives
 /// devices locally administered addresses only.
 fn id_of(mac: Mac) -> Option<NodeId> {
-    let mut id = *b"......of flannel";
-    id.iter_mut().zip(mac.bytes()).for_each(|(byte, of_mac)| *byte = of_mac);
-    let id = NodeId::from_bytes(id);
+    let id = NodeId::from_bytes([mac.bytes().as_slice(), &Node::FLANNEL_ID].concat().try_into().ok()?);
     (Mac::of_node(&id) == mac).then_some(id)
 }
 
+/// Returns a merge patch for the `current` annotations of this node's Node. `vni` is `None` if no other node runs flannel.
+pub(super) fn annotation_changes(
+    current: &BTreeMap<String, String>,
+    node: &Node,
+    vni: Option<Vni>,
+) -> BTreeMap<String, Option<String>> {
+    let Some(vni) = vni else {
+        // Only what an agent has written is removed. flanneld may be about to take the node back.
+        let mac = Mac::of_node(&node.id).to_string();
+        let is_own = current.iter().any(|(name, value)| name.starts_with(PREFIX) && value.contains(&mac));
+        let written =
+            annotations(node, Vni::ONE).into_keys().filter(|name| is_own && current.contains_key(name));
+        return written.map(|name| (name, None)).collect();
+    };
+    let changed = annotations(node, vni).into_iter().filter(|(name, value)| current.get(name) != Some(value));
+    changed.map(|(name, value)| (name, Some(value))).collect()
+}
+
 /// Returns the annotations by which flanneld finds this node.
-pub(super) fn annotations(node: &Node, vni: Vni) -> BTreeMap<String, String> {
+fn annotations(node: &Node, vni: Vni) -> BTreeMap<String, String> {
     let device = Device { vni, mac: Mac::of_node(&node.id) };
     let device = serde_json::to_string(&device).unwrap_or_default();
     let ends =

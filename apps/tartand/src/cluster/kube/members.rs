@@ -50,7 +50,7 @@ struct LeaseSpec {
 
 impl Heartbeats {
     /// Returns which of these nodes live, by the names of their Nodes; None if the API server does not say.
-    pub(super) fn members(&self, client: &KubeClient, nodes: BTreeMap<String, NodeId>) -> Option<Members> {
+    pub(super) fn members(&self, client: &KubeClient, nodes: Vec<(String, NodeId)>) -> Option<Members> {
         // Whoever else asks waits for the same answer.
         let mut leases = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if leases.read.is_none_or(|read| read.elapsed() >= FRESH) {

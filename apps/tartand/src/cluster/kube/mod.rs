@@ -19,6 +19,7 @@ mod reader;
 mod resources;
 mod services;
 mod twins;
+mod unmigrated_pods;
 mod unreadable;
 mod writer;
 

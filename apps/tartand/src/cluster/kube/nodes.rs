@@ -78,9 +78,16 @@ impl Nodes {
         name == self.identity.name.as_str()
     }
 
-    /// The ids of all nodes, by the names of their Nodes.
-    pub(super) fn ids(&self) -> BTreeMap<String, NodeId> {
-        self.states.iter().map(|(name, state)| (name.clone(), state.id)).collect()
+    /// The ids of all nodes, each with the name of its Node.
+    pub(super) fn ids(&self) -> Vec<(String, NodeId)> {
+        let of_flannel =
+            self.flannel.iter().flat_map(|(name, peers)| peers.iter().map(|(id, _)| (name.clone(), *id)));
+        self.states.iter().map(|(name, state)| (name.clone(), state.id)).chain(of_flannel).collect()
+    }
+
+    /// Returns the peers that stand for a Node that runs flannel, each with its range.
+    pub(super) fn flannel_peers(&self, name: &str) -> &[(NodeId, Cidr)] {
+        self.flannel.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
     pub(super) fn count(&self) -> usize {

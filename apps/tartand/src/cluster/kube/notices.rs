@@ -304,11 +304,16 @@ fn event(metadata: Value, about: &Value, reason: &str, message: &str) -> Value {
     })
 }
 
-/// Returns the Event that says why a Service gets no LoadBalancer address.
-pub(super) fn no_load_balancer_address((namespace, name): (&str, &str), uid: &str, problem: &str) -> Value {
+/// Returns a warning about a Service.
+pub(super) fn service_event(
+    (namespace, name): (&str, &str),
+    uid: &str,
+    reason: &str,
+    message: &str,
+) -> Value {
     let about =
         json!({"apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": uid});
-    event(json!({"generateName": format!("{name}.")}), &about, "NoLoadBalancerAddress", problem)
+    event(json!({"generateName": format!("{name}.")}), &about, reason, message)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tartan_decide::Update;
-use tartan_model::{NodeId, ObjectName, Vni};
+use tartan_model::{Cidr, NodeId, ObjectName, Vni};
 use tartan_objects::apiserver::{AddressBlock, KubeNode, KubeStatus, NodeEndpoints, NodeState, Truth};
 use tartan_objects::object::{Object, ObjectKey, ObjectKind, PolicyObjectKind};
 use tartan_store_kube::{Event, KubeClient, RawValue, Resource};
@@ -24,6 +24,7 @@ use crate::cluster::kube::object::{ReadObject, Subject, read_object};
 use crate::cluster::kube::resources::Group;
 use crate::cluster::kube::services::{LocalServices, Service, ServiceEndpoints};
 use crate::cluster::kube::twins::Twins;
+use crate::cluster::kube::unmigrated_pods::{AttachedPod, UnmigratedPods};
 use crate::cluster::kube::unreadable::Unreadable;
 use crate::cluster::kube::writer::{Follow, Write};
 use crate::cluster::kube::{acceptance, flannel, is_of_cluster, resources};
@@ -37,6 +38,9 @@ const STATES: &str = "NodeStates";
 const ENDPOINTS: &str = "NodeEndpoints";
 const BLOCKS: &str = "AddressBlocks";
 const FLANNEL: &str = "Nodes of flannel";
+const UNMIGRATED_PODS: &str = "Pods of nodes that have not migrated";
+const CALICO_BLOCKS: &str = "BlockAffinities";
+const SERVICE_RANGES: &str = "ServiceCIDRs";
 const API_SERVERS: &str = "endpoints of the API server";
 const SERVICES: &str = "Services";
 const SERVICE_ENDPOINTS: &str = "endpoints of Services";
@@ -76,6 +80,11 @@ pub(super) struct Reader {
     vni: Option<Vni>,
     /// The same, while there are nodes of flannel.
     flannel: Option<Vni>,
+    /// True if a version of the network `default` enforces policies.
+    has_policy: bool,
+    unmigrated_pods: UnmigratedPods,
+    /// The ranges of each ServiceCIDR.
+    service_ranges: BTreeMap<String, Vec<Cidr>>,
     node: Option<Box<KubeNode>>,
 }
 
@@ -118,6 +127,9 @@ impl SharedReader {
                 twins: Twins::default(),
                 vni: None,
                 flannel: None,
+                has_policy: false,
+                unmigrated_pods: UnmigratedPods::default(),
+                service_ranges: BTreeMap::new(),
                 node: None,
             })
         }))
@@ -143,6 +155,10 @@ impl SharedReader {
         add(BLOCKS, self.follow(BLOCKS, resources::address_blocks(), Reader::take_block));
         add(API_SERVERS, self.follow(API_SERVERS, resources::api_servers(), Reader::take_api_servers));
         add(FLANNEL, self.follow(FLANNEL, resources::nodes_without_agent(), Reader::take_flannel));
+        add(
+            SERVICE_RANGES,
+            self.follow(SERVICE_RANGES, resources::service_ranges(), Reader::take_service_ranges),
+        );
         add(NETWORKS, self.follow(NETWORKS, resources::cluster_networks(), Reader::take_network));
         for kind in ObjectKind::ALL.into_iter().filter(|kind| *kind != ObjectKind::ClusterNetwork) {
             let Some(resource) = resources::of_kind(kind, &name) else { continue };
@@ -208,6 +224,27 @@ impl SharedReader {
         Box::new(move |client| client.watch(resource, read, report))
     }
 
+    /// Follows all Pods until the last node has migrated.
+    fn follow_unmigrated_pods(&self) -> Follow {
+        let reader = self.clone();
+        let read = |object: &RawValue| AttachedPod::read(serde_json::from_str(object.get()).ok()?);
+        let report = move |event| {
+            let mut reader = reader.lock();
+            if !reader.nodes.has_flannel() {
+                reader.unmigrated_pods = UnmigratedPods::default();
+                reader.late.remove(UNMIGRATED_PODS);
+                reader.end_list(UNMIGRATED_PODS);
+                return false;
+            }
+            reader.take(UNMIGRATED_PODS, event, |reader, name, pod: Option<Option<AttachedPod>>| {
+                let updates =
+                    reader.unmigrated_pods.take(name, pod.flatten(), |node| reader.nodes.flannel_peers(node));
+                reader.update(updates);
+            })
+        };
+        Box::new(move |client| client.watch(resources::pods(), read, report))
+    }
+
     /// Follows objects that people write.
     fn follow_objects(&self, kind: ObjectKind, resource: Resource) -> Follow {
         let reader = self.clone();
@@ -237,8 +274,8 @@ impl SharedReader {
 }
 
 impl Reader {
-    /// The ids of all nodes by the names of their Nodes.
-    pub(super) fn node_ids(&self) -> BTreeMap<String, NodeId> {
+    /// The ids of all nodes, each with the name of its Node.
+    pub(super) fn node_ids(&self) -> Vec<(String, NodeId)> {
         self.nodes.ids()
     }
 
@@ -258,6 +295,15 @@ impl Reader {
             Event::Put(name, object) => take(self, &name, Some(object)),
             Event::Deleted(name) => take(self, &name, None),
             Event::Lost(name) => self.restore(part, &name),
+            // Agents keep working with the permissions of an earlier release.
+            Event::Failed(why)
+                if [SERVICE_RANGES, CALICO_BLOCKS].contains(&part) && why.contains("forbidden") =>
+            {
+                if self.pending.contains(part) {
+                    warn!("{part} are not checked; apply the current manifest: {why}");
+                }
+                self.end_list(part);
+            }
             Event::Failed(why) => self.connection.note(part, Some(why)),
             Event::Synced if part == NODE && self.node.is_none() => self.miss_node(),
             Event::Synced => self.end_list(part),
@@ -464,10 +510,33 @@ impl Reader {
     }
 
     fn take_flannel(&mut self, name: &str, node: Option<KubeNode>) {
+        let old = self.nodes.flannel_peers(name).to_vec();
         let updates = self.nodes.take_flannel(name, node.as_ref().map(flannel::peers).unwrap_or_default());
         updates.iter().for_each(|update| self.load_balancers.take_update(update));
         self.update(updates);
+        self.update(self.unmigrated_pods.move_node(name, &old, self.nodes.flannel_peers(name)));
         self.note_flannel();
+        let labels = node.filter(|_| name != self.name).map(|node| node.labels().clone());
+        if labels.is_some() {
+            self.follow_late(CALICO_BLOCKS, |reader| {
+                reader.follow(CALICO_BLOCKS, resources::block_affinities(), Reader::take_calico_block)
+            });
+        }
+        self.update(name.parse().map(|name| Update::UnmigratedNode(name, labels)));
+    }
+
+    fn take_calico_block(&mut self, name: &str, affinity: Option<Value>) {
+        let text = |pointer: &str| affinity.as_ref()?.pointer(pointer)?.as_str();
+        let block = || Some((text("/spec/cidr")?.parse().ok()?, text("/spec/node")?.parse().ok()?));
+        self.update([Update::CalicoBlock(name.into(), block())]);
+    }
+
+    fn take_service_ranges(&mut self, name: &str, object: Option<Value>) {
+        match object.and_then(|object| Vec::deserialize(object.pointer("/spec/cidrs")?).ok()) {
+            Some(ranges) => self.service_ranges.insert(name.into(), ranges),
+            None => self.service_ranges.remove(name),
+        };
+        self.update([Update::ServiceRanges(self.service_ranges.values().flatten().copied().collect())]);
     }
 
     /// Has the writer publish this node for flannel while there are nodes of flannel.
@@ -476,6 +545,9 @@ impl Reader {
         if vni != self.flannel {
             self.flannel = vni;
             self.write(Write::Flannel(vni));
+        }
+        if self.has_policy && self.nodes.has_flannel() {
+            self.follow_late(UNMIGRATED_PODS, SharedReader::follow_unmigrated_pods);
         }
     }
 
@@ -502,6 +574,7 @@ impl Reader {
             self.follow_services_of_mesh();
         }
         if let Some(network) = versions.last().filter(|network| is_of_cluster(&network.name)) {
+            self.has_policy = versions.iter().any(|network| network.policy);
             self.vni = Some(network.vxlan.vni);
             self.note_flannel();
         }

@@ -49,6 +49,21 @@ pub(super) fn namespaces() -> Resource {
     Resource::builtin(CORE, "namespaces").metadata_only()
 }
 
+pub(super) fn pods() -> Resource {
+    Resource::builtin(CORE, "pods")
+}
+
+/// The ranges of Services, which the API has from Kubernetes 1.33 on.
+pub(super) fn service_ranges() -> Resource {
+    Resource::builtin("/apis/networking.k8s.io/v1", "servicecidrs").optional()
+}
+
+/// The blocks that Calico has given to nodes.
+pub(super) fn block_affinities() -> Resource {
+    let [_, stored] = CALICO;
+    Resource::custom(stored, "blockaffinities").optional()
+}
+
 pub(super) fn services() -> Resource {
     Resource::builtin(CORE, "services")
 }
@@ -119,7 +134,7 @@ pub(super) fn of_kind(kind: ObjectKind, node: &str) -> Option<Resource> {
         ObjectKind::ClusterNetwork => Some(cluster_networks()),
         ObjectKind::NetworkPolicy => Some(Resource::builtin("/apis/networking.k8s.io/v1", "networkpolicies")),
         ObjectKind::Namespace => Some(namespaces()),
-        ObjectKind::Pod => Some(Resource::builtin(CORE, "pods").with_field("spec.nodeName", node)),
+        ObjectKind::Pod => Some(pods().with_field("spec.nodeName", node)),
         ObjectKind::ServiceAccount => Some(Resource::builtin(CORE, "serviceaccounts").metadata_only()),
         ObjectKind::Node | ObjectKind::Policy(_) => None,
         ObjectKind::IpamConfiguration => {

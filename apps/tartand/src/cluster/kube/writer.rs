@@ -231,12 +231,11 @@ impl Writer {
         restored
     }
 
-    /// Writes annotations for flannel into the Node, unless it has them.
+    /// Writes annotations for flannel into the Node, unless it has them. Removes them once no node runs flannel.
     fn write_annotations(&self, node: &KubeNode) -> Result<(), KubeError> {
-        let Some((vni, state)) = self.flannel.zip(self.own.state()) else { return Ok(()) };
-        let wanted = flannel::annotations(&state.spec.node, vni);
-        let has = |(name, value): (&String, &String)| node.metadata.annotations.get(name) == Some(value);
-        if wanted.iter().all(has) {
+        let Some(state) = self.own.state() else { return Ok(()) };
+        let wanted = flannel::annotation_changes(&node.metadata.annotations, &state.spec.node, self.flannel);
+        if wanted.is_empty() {
             return Ok(());
         }
         let patch = json!({"metadata": {"annotations": wanted}});

@@ -4,15 +4,17 @@ use std::borrow::Cow;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::Action;
-use tartan_model::NetworkName;
-use tartan_objects::network::Transport;
 use tartan_objects::object::{Object, ObjectKey, ObjectKind};
 use tartan_store::{Durability, Entry, EntryKey, Expect, Store, StoreError};
 
-use crate::cluster::entry::{encode, not_found};
+use crate::cluster::entry::not_found;
 use crate::cluster::kv::store_failure;
 use crate::cluster::kv::tombstones::delete_object;
+use crate::cluster::separate;
 use crate::reply::failure;
+
+/// The generation of release 0.1.0, whose agents can read these stores.
+const OLDEST_GENERATION: u32 = 0;
 
 pub(super) fn get(store: &dyn Store, kind: ObjectKind, name: Option<&str>) -> Result<Vec<Object>, Failure> {
     let read = |entry: &Entry| Object::from_stored(kind, &entry.value).ok();
@@ -29,38 +31,25 @@ pub(super) fn get(store: &dyn Store, kind: ObjectKind, name: Option<&str>) -> Re
 /// An object with what is kept beside it.
 fn whole(store: &dyn Store, object: Object) -> Result<Object, Failure> {
     let Object::ClusterNetwork(mut network) = object else { return Ok(object) };
-    let [egress_to_node, transport] = beside(&network.metadata.name);
-    if let Some(entry) = store.get(&egress_to_node).map_err(store_failure)? {
-        network.spec.egress_to_node = serde_json::from_slice(&entry.value).ok();
-    }
-    if let Some(entry) = store.get(&transport).map_err(store_failure)?
-        && let Ok(transport) = serde_json::from_slice::<Transport>(&entry.value)
-    {
-        transport.put_into(&mut network.spec);
-    }
+    let [egress_to_node, transport] = separate::keys(&network.metadata.name).map(|key| store.get(&key));
+    let values = [egress_to_node.map_err(store_failure)?, transport.map_err(store_failure)?];
+    separate::restore(&mut network, values.each_ref().map(|entry| Some(entry.as_ref()?.value.as_slice())));
     Ok(Object::ClusterNetwork(network))
-}
-
-/// The keys of what is kept beside a network.
-fn beside(network: &NetworkName) -> [String; 2] {
-    [EntryKey::EgressToNode(network.clone()), EntryKey::Transport(network.clone())].map(|key| key.to_string())
 }
 
 /// Keeps beside a network what release 0.1.0 would refuse in it. Returns the rest, and whether that is as it was.
 fn put_beside<'a>(store: &dyn Store, object: &'a Object) -> Result<(Cow<'a, Object>, bool), StoreError> {
     let Object::ClusterNetwork(network) = object else { return Ok((Cow::Borrowed(object), true)) };
     let mut rest = network.clone();
-    let egress_to_node = rest.spec.egress_to_node.take().map(|chosen| encode(&chosen));
-    let transport = Transport::take_from(&mut rest.spec).map(|transport| encode(&transport));
     let mut is_same = true;
-    for (key, value) in beside(&network.metadata.name).iter().zip([egress_to_node, transport]) {
-        if store.get(key)?.map(|entry| entry.value) == value {
+    for (key, value) in separate::take(&mut rest, OLDEST_GENERATION) {
+        if store.get(&key)?.map(|entry| entry.value) == value {
             continue;
         }
         is_same = false;
         match value {
-            Some(value) => drop(store.put(key, &value, Expect::Any, Durability::Power)?),
-            None => drop(store.delete(key, Expect::Any)?),
+            Some(value) => drop(store.put(&key, &value, Expect::Any, Durability::Power)?),
+            None => drop(store.delete(&key, Expect::Any)?),
         }
     }
     Ok((Cow::Owned(Object::ClusterNetwork(rest)), is_same))
@@ -100,7 +89,7 @@ pub(super) fn delete(
     let is_remembered = || kind != ObjectKind::ClusterNetwork && is_remembered();
     let deleted = delete_object(store, &key, is_remembered).and_then(|is_gone| {
         if let Some(name) = key.network_name() {
-            for key in beside(&name) {
+            for key in separate::keys(&name) {
                 store.delete(&key, Expect::Any)?;
             }
         }

@@ -7,6 +7,7 @@ mod held_ports;
 mod network;
 mod ports;
 mod records;
+mod settings;
 mod watch;
 
 use std::path::Path;
@@ -27,6 +28,7 @@ use crate::metrics::Metrics;
 use crate::pods::PodRequest;
 use ports::PortPublisher;
 use records::NetworkRecords;
+pub(crate) use settings::DaemonSettings;
 
 /// How long the event loop may take to answer when no call of Docker's waits for it.
 const LOOP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -172,7 +172,10 @@ fn people_hear_why_encrypted_packets_take_the_sleeve() {
         nodes[0].settle();
         let conditions = nodes[0].status().conditions;
         let told = conditions.iter().find(|condition| condition.code == "IpsecUnusable");
-        told.is_some_and(|condition| condition.message.contains("n2 use the sleeve"))
+        told.is_some_and(|condition| {
+            condition.message.contains("n2 use the sleeve")
+                && condition.message.contains("stop while an agent restarts")
+        })
     };
     assert!(is_told(1, None), "a kernel has no ESP");
     assert!(!is_told(2, Some(4096)));

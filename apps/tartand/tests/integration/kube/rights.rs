@@ -147,6 +147,7 @@ fn agents_use_every_right_of_the_manifest_and_need_no_other() {
         server.list_apart();
         fill(&server, &granted, &missing);
         server.put("/api/v1/nodes/n-1", json!({}));
+        server.put("/api/v1/nodes/old", json!({"metadata": {"labels": {"tartan.dev/agent": "disabled"}}}));
         let containers = json!([{"name": "web", "image": "web"}]);
         let pod = json!({"spec": {"nodeName": "n-1", "containers": containers}});
         server.put("/api/v1/namespaces/default/pods/web", pod);

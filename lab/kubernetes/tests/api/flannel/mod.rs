@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde_json::json;
 use tartan_kubernetes::{Agents, run};
 use tartan_netlab::agent;
 use tartan_scenarios::{Probe, wait_until};
@@ -36,6 +37,29 @@ fn pods_of_flannel_and_of_tartan_reach_each_other_while_nodes_move_over() {
             }
         }
         agents.wait().unwrap();
+    });
+}
+
+#[test]
+fn policies_match_the_pods_of_nodes_that_have_not_moved() {
+    on_newest("canal", &[&["10.244.1.0/24"]], &["vxlan.vni=1", "vxlan.port=8472"], |agents| {
+        let server = agents.add_pod("n1", "server", &[("app", "server")]).unwrap().addresses[0];
+        let left = [2, 3].map(|number| FlannelNode::start(agents, number));
+        wait_until_all_talk(&[(netns(agents, "server"), server)], &left);
+        let kubectl = |words: &[&str]| run(&mut agents.control().kubectl(words)).unwrap();
+        let spec = json!({"nodeName": "n2", "containers": [{"name": "c", "image": "none"}]});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "old-2", "labels": {"app": "friend"}}, "spec": spec});
+        let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "friend"}}}]});
+        let spec = json!({"podSelector": {"matchLabels": {"app": "server"}}, "ingress": [rule]});
+        agents.write(&[pod, json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "friends"}, "spec": spec})]).unwrap();
+        let status =
+            json!({"status": {"podIP": left[0].pod().1, "podIPs": [{"ip": left[0].pod().1}]}}).to_string();
+        kubectl(&["patch", "pod", "old-2", "--subresource=status", "--type=merge", "--patch", &status]);
+        let verdicts = || [&left[0], &left[1]].map(|node| answers(&node.pod().0, server));
+        wait_until("only the friend is allowed", CATCH_UP, || verdicts() == [true, false]);
+        assert_eq!(crate::changes::edit(agents, &json!({"vxlan": {"port": 4789}}))["reason"], "Held");
+        kubectl(&["label", "pod", "old-2", "app-"]);
+        wait_until("it is denied without its label", CATCH_UP, || verdicts() == [false, false]);
     });
 }
 

@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tartan_objects::apiserver::KubeMeta;
 use tartan_store_kube::{KubeClient, KubeError};
 use tracing::info;
 
 use crate::cluster::kube::resources;
+use crate::node::random_u64;
 
 const NAME: &str = "tartan-load-balancer";
 /// Another agent takes the Lease after it has seen no renewal for this long, by its own clock.
@@ -19,6 +20,9 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// The other agents check a healthy Lease less often by one interval per this many nodes, which bounds their total rate.
 const NODES_PER_STEP: usize = 10;
+/// The annotation that lists the agents that check at every interval, however large the cluster is. A new holder clears it.
+const STANDBYS: &str = "tartan.dev/standbys";
+const MAX_STANDBYS: usize = 2;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -32,6 +36,27 @@ struct Lease {
 struct LeaseSpec {
     holder_identity: Option<String>,
     renew_time: Option<String>,
+}
+
+impl Lease {
+    fn standbys(&self) -> Vec<&str> {
+        self.metadata
+            .annotations
+            .get(STANDBYS)
+            .map(|names| names.split_whitespace().collect())
+            .unwrap_or_default()
+    }
+}
+
+/// Returns a Lease that replaces `found`.
+fn object(found: Option<&Lease>, holder: Option<&str>, renewed: Option<&str>, standbys: &[&str]) -> Value {
+    let version = found.map(|lease| &lease.metadata.resource_version);
+    json!({
+        "apiVersion": "coordination.k8s.io/v1",
+        "kind": "Lease",
+        "metadata": {"name": NAME, "resourceVersion": version, "annotations": {STANDBYS: standbys.join(" ")}},
+        "spec": {"holderIdentity": holder, "leaseDurationSeconds": DURATION.as_secs(), "renewTime": renewed},
+    })
 }
 
 /// This agent's part in the election.
@@ -60,34 +85,38 @@ impl Election {
     pub(super) fn step(&mut self, client: &KubeClient, nodes: usize) -> Result<Duration, KubeError> {
         let (resource, start) = (resources::own_leases(), Instant::now());
         let found: Option<Lease> = client.get(&resource, NAME)?;
-        let mut lease = json!({
-            "apiVersion": "coordination.k8s.io/v1",
-            "kind": "Lease",
-            "metadata": {"name": NAME, "resourceVersion": found.as_ref().map(|it| &it.metadata.resource_version)},
-            "spec": {
-                "holderIdentity": self.identity,
-                "leaseDurationSeconds": DURATION.as_secs(),
-                "renewTime": humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
-            },
-        });
+        let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
         let is_held = match found {
-            None => {
-                lease
-                    .pointer_mut("/metadata")
-                    .into_iter()
-                    .for_each(|metadata| *metadata = json!({"name": NAME}));
-                client.create(&resource, &lease)?
+            None => client.create(&resource, &object(None, Some(&self.identity), Some(&now), &[]))?,
+            Some(found) if self.may_take(&found) => {
+                let is_renewal = found.spec.holder_identity.as_ref() == Some(&self.identity);
+                let standbys = if is_renewal { found.standbys() } else { Vec::new() };
+                client.replace(
+                    &resource,
+                    NAME,
+                    &object(Some(&found), Some(&self.identity), Some(&now), &standbys),
+                )?
             }
-            Some(found) if self.may_take(&found) => client.replace(&resource, NAME, &lease)?,
             Some(found) => {
                 self.leads_until = None;
-                let renewed = found.spec.renew_time.and_then(|time| humantime::parse_rfc3339(&time).ok());
+                let (holder, renewed) =
+                    (found.spec.holder_identity.as_deref(), found.spec.renew_time.as_deref());
                 // The holder's clock only decides how soon to look again.
-                let seems_alive =
-                    renewed.and_then(|time| time.elapsed().ok()).is_some_and(|age| age < RENEW_DEADLINE);
-                let steps =
-                    if seems_alive { u32::try_from(nodes / NODES_PER_STEP).unwrap_or_default() } else { 0 };
-                return Ok(RENEW_INTERVAL * (1 + steps));
+                let age = renewed.and_then(|time| humantime::parse_rfc3339(time).ok()?.elapsed().ok());
+                let (mut standbys, steps) =
+                    (found.standbys(), u32::try_from(nodes / NODES_PER_STEP).unwrap_or_default());
+                if steps == 0
+                    || age.is_none_or(|age| age >= RENEW_DEADLINE)
+                    || standbys.contains(&self.identity.as_str())
+                {
+                    return Ok(RENEW_INTERVAL);
+                }
+                if standbys.len() >= MAX_STANDBYS {
+                    return Ok(follower_wait(steps, random_u64()));
+                }
+                standbys.push(&self.identity);
+                client.replace(&resource, NAME, &object(Some(&found), holder, renewed, &standbys))?;
+                return Ok(RENEW_INTERVAL);
             }
         };
         if is_held && !self.is_leader() {
@@ -103,5 +132,43 @@ impl Election {
         let (_, since) = self.seen.insert(seen.unwrap_or_else(|| (version.clone(), Instant::now())));
         let holder = lease.spec.holder_identity.as_deref().unwrap_or_default();
         holder.is_empty() || holder == self.identity || since.elapsed() >= DURATION
+    }
+}
+
+/// Returns how long an agent waits until it checks the Lease again. Agents start together, so each wait is random. Otherwise
+/// nobody would check for minutes in a large cluster whose standbys have died, too.
+fn follower_wait(steps: u32, random: u64) -> Duration {
+    let longest = u64::try_from((RENEW_INTERVAL * 2 * steps).as_millis()).unwrap_or(u64::MAX);
+    RENEW_INTERVAL + Duration::from_millis(random.checked_rem(longest).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_follower_checks_every_few_seconds_in_clusters_of_any_size() {
+        for nodes in [3, 200, 5000] {
+            let steps = u32::try_from(nodes / NODES_PER_STEP).unwrap();
+            let mut state = 1_u64;
+            let mut checks = Vec::new();
+            for _ in 0..nodes {
+                let mut time = Duration::ZERO;
+                while time < Duration::from_secs(3600) {
+                    checks.push(time);
+                    state =
+                        state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                    time += follower_wait(steps, state >> 24);
+                }
+            }
+            checks.sort();
+            let longest_gap = checks.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
+            assert!(longest_gap < Duration::from_secs(6), "{nodes} nodes: {longest_gap:?}");
+            assert!(
+                checks.len() < 5 * 3600 + nodes,
+                "{nodes} nodes send {} requests in an hour",
+                checks.len()
+            );
+        }
     }
 }

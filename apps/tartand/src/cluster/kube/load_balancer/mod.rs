@@ -6,6 +6,7 @@ mod lease;
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -56,6 +57,10 @@ struct Assigner {
     is_stale: bool,
     /// The problems that have an Event already, each with the UID of its Service.
     reported: BTreeSet<(String, String)>,
+    /// The addresses that each Service had after the last assignment, by its UID.
+    assigned: BTreeMap<String, Vec<IpAddr>>,
+    /// The UIDs of the Services that have an Event about another controller.
+    contested: BTreeSet<String>,
     failure: Option<String>,
 }
 
@@ -69,6 +74,8 @@ impl Assigner {
             nodes: 0,
             is_stale: true,
             reported: BTreeSet::new(),
+            assigned: BTreeMap::new(),
+            contested: BTreeSet::new(),
             failure: None,
         }
     }
@@ -129,12 +136,18 @@ impl Assigner {
             namespaces.extend(all.into_iter().map(|it| (it.metadata.name, it.metadata.labels)));
         }
         let (mut problems, mut is_complete, mut refusal) = (BTreeSet::new(), true, None);
-        for assignment in plan(&self.settings, &services, &namespaces) {
+        let assignments = plan(&self.settings, &services, &namespaces);
+        self.report_other_controllers(&services, &assignments);
+        for assignment in assignments {
             if !self.election.is_leader() {
                 return Ok(false);
             }
             match self.write(&assignment) {
-                Ok(is_written) => is_complete &= is_written,
+                Ok(true) => {
+                    let addresses = assignment.addresses.values().copied().collect();
+                    self.assigned.insert(assignment.service.uid().into(), addresses);
+                }
+                Ok(false) => is_complete = false,
                 // An admission webhook may refuse one Service, which must not hold up the others.
                 Err(error) if error.refusal().is_some() => refusal = Some(error),
                 Err(error) => return Err(error),
@@ -142,13 +155,43 @@ impl Assigner {
             for problem in &assignment.problems {
                 let key = (assignment.service.uid().to_owned(), problem.to_string());
                 if !self.reported.contains(&key) {
-                    self.post_event(assignment.service, &key.1);
+                    self.post_event(assignment.service, "NoLoadBalancerAddress", &key.1);
                 }
                 problems.insert(key);
             }
         }
         self.reported = problems;
         refusal.map_or(Ok(is_complete), Err)
+    }
+
+    /// Posts one Event for each Service whose address another controller has replaced, or that loses another controller's.
+    fn report_other_controllers(&mut self, services: &[Service], assignments: &[Assignment<'_>]) {
+        let mut before = std::mem::take(&mut self.assigned);
+        let planned: BTreeMap<&str, &Assignment<'_>> =
+            assignments.iter().map(|it| (it.service.uid(), it)).collect();
+        let reported = std::mem::take(&mut self.contested);
+        for service in services {
+            let own = before.remove(service.uid()).filter(|own| !own.is_empty());
+            let is_replaced = |address: Option<IpAddr>| match (&own, planned.get(service.uid())) {
+                (Some(own), _) => address.is_none_or(|address| !own.contains(&address)),
+                (None, Some(plan)) => {
+                    address.is_none_or(|address| !plan.addresses.values().any(|it| *it == address))
+                }
+                (None, None) => false,
+            };
+            let is_foreign = |address: Option<IpAddr>| {
+                own.is_some() || address.is_none_or(|it| !self.settings.contains(it))
+            };
+            let is_contested = service.ingress().any(|address| is_replaced(address) && is_foreign(address));
+            if is_contested && !reported.contains(service.uid()) {
+                let message = "Tartan and another controller both assign this Service's address; turn the other one off, as with \
+                               --disable=servicelb on k3s, or set a loadBalancerClass";
+                self.post_event(service, "LoadBalancerAddressReplaced", message);
+            }
+            if is_contested || reported.contains(service.uid()) {
+                self.contested.insert(service.uid().into());
+            }
+        }
     }
 
     /// Writes a Service's addresses unless it has them. Returns false if the Service has changed since it was read.
@@ -172,10 +215,10 @@ impl Assigner {
         }
     }
 
-    fn post_event(&self, service: &Service, problem: &str) {
+    fn post_event(&self, service: &Service, reason: &str, message: &str) {
         let (namespace, name) = service.name();
-        warn!("Service {namespace}/{name} gets no LoadBalancer address: {problem}");
-        let event = notices::no_load_balancer_address((namespace, name), service.uid(), problem);
+        warn!("Service {namespace}/{name}: {reason}: {message}");
+        let event = notices::service_event((namespace, name), service.uid(), reason, message);
         if let Err(error) = self.client.create(&resources::events(namespace), &event) {
             warn!("cannot create an Event for Service {namespace}/{name}: {}", error_chain(&error));
         }

@@ -28,7 +28,7 @@ pub(super) struct Settings {
     pub(super) networks: BTreeMap<String, Vec<Cidr>>,
     /// The addresses of nodes that lie in a pool for load balancers.
     pub(super) node_addresses: BTreeSet<IpAddr>,
-    /// True if a Service needs the class or one of the annotations.
+    /// True if a Service needs the class, one of the annotations, or `spec.loadBalancerIP`.
     pub(super) only_on_request: bool,
 }
 
@@ -102,12 +102,13 @@ impl Settings {
     fn manages(&self, service: &Service) -> bool {
         let mut keys = POOLS.map(|(_, key)| key).into_iter().chain([ADDRESSES]);
         let asks = keys.any(|key| service.annotation(key).is_some());
+        let is_wanted = !self.only_on_request || service.requested_address().is_some();
         // Another controller, such as a cloud provider's, has been faster.
         let is_foreign = |ingress: Option<IpAddr>| ingress.is_none_or(|it| !self.contains(it));
         service.is_load_balancer()
             && match service.class() {
                 Some(class) => class == CLASS,
-                None => asks || !self.only_on_request && !service.ingress().any(is_foreign),
+                None => asks || is_wanted && !service.ingress().any(is_foreign),
             }
     }
 
@@ -329,6 +330,14 @@ mod tests {
         let expected =
             ["a 198.51.100.2", "b 198.51.100.3", "c 198.51.100.1", "d 198.51.100.0", "e Exhausted(Ipv4)"];
         assert_eq!(planned(&two_families(), &services), expected);
+    }
+
+    #[test]
+    fn the_field_for_an_address_counts_as_a_request() {
+        let settings = Settings { only_on_request: true, ..two_families() };
+        let services =
+            [plain("a", &[]), service("b", &json!({}), &json!({"loadBalancerIP": "198.51.100.2"}), &[])];
+        assert_eq!(planned(&settings, &services), ["b 198.51.100.2"]);
     }
 
     #[test]

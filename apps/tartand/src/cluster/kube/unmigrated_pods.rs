@@ -1,0 +1,99 @@
+//! The pods of nodes that still run Canal or flannel. No agent publishes them, so policies would not match them otherwise.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde_json::Value;
+use tartan_decide::Update;
+use tartan_model::{AttachmentKey, Cidr, NodeId};
+use tartan_objects::apiserver::read_pod;
+use tartan_objects::endpoint::PublishedEndpoint;
+
+/// A Pod that has addresses in the pod network.
+pub(super) struct AttachedPod {
+    node: String,
+    key: AttachmentKey,
+    endpoint: PublishedEndpoint,
+}
+
+impl AttachedPod {
+    /// Returns `None` for a Pod that has ended, has no address yet, or uses its node's network.
+    pub(super) fn read(object: Value) -> Option<AttachedPod> {
+        let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str);
+        let is_on_host = object.pointer("/spec/hostNetwork") == Some(&Value::Bool(true));
+        if is_on_host || matches!(text("/status/phase"), Some("Succeeded" | "Failed")) {
+            return None;
+        }
+        let addresses = object.pointer("/status/podIPs")?.as_array()?.iter();
+        let addresses: Vec<IpAddr> =
+            addresses.filter_map(|it| it.get("ip")?.as_str()?.parse().ok()).collect();
+        let key = AttachmentKey {
+            container: text("/metadata/uid")?.parse().ok()?,
+            interface: "eth0".parse().ok()?,
+        };
+        let node = text("/spec/nodeName")?.to_owned();
+        let (pod, details) = read_pod(object).ok()?;
+        let endpoint = PublishedEndpoint {
+            pod,
+            network: "default".parse().ok()?,
+            addresses,
+            labels: details.labels,
+            ports: details.ports.into(),
+            service_account: details.service_account,
+            names: Vec::new(),
+            mac: None,
+            since_ms: 0,
+        };
+        Some(AttachedPod { node, key, endpoint })
+    }
+}
+
+/// All attached Pods of the cluster, while some nodes have not migrated.
+#[derive(Default)]
+pub(super) struct UnmigratedPods {
+    /// By namespace and name.
+    pods: BTreeMap<String, AttachedPod>,
+}
+
+impl UnmigratedPods {
+    /// Takes in a Pod, or that it is gone. `peers` returns the peers that stand for a Node, if it runs flannel.
+    pub(super) fn take<'a>(
+        &mut self,
+        name: &str,
+        pod: Option<AttachedPod>,
+        peers: impl Fn(&str) -> &'a [(NodeId, Cidr)],
+    ) -> Vec<Update> {
+        let updates = |pod: &AttachedPod, is_there: bool| -> Vec<Update> {
+            let update = |(id, _): &(NodeId, Cidr)| {
+                Update::Endpoint(*id, pod.key.clone(), is_there.then(|| pod.endpoint.clone()))
+            };
+            peers(&pod.node).iter().map(update).collect()
+        };
+        let old = self.pods.remove(name).filter(|old| pod.as_ref().is_none_or(|new| new.key != old.key));
+        let all = old
+            .iter()
+            .flat_map(|old| updates(old, false))
+            .chain(pod.iter().flat_map(|new| updates(new, true)));
+        let all = all.collect();
+        self.pods.extend(pod.map(|pod| (name.to_owned(), pod)));
+        all
+    }
+
+    /// Returns the updates for a Node for which other peers stand now. Each peer keeps the addresses in its own range.
+    pub(super) fn move_node(
+        &self,
+        node: &str,
+        old: &[(NodeId, Cidr)],
+        new: &[(NodeId, Cidr)],
+    ) -> Vec<Update> {
+        let pods = || self.pods.values().filter(|pod| pod.node == node);
+        let gone = old
+            .iter()
+            .filter(|peer| !new.contains(peer))
+            .map(|(id, _)| Update::Endpoints(*id, BTreeMap::new()));
+        let endpoints = || pods().map(|pod| (pod.key.clone(), pod.endpoint.clone())).collect();
+        let added =
+            new.iter().filter(|peer| !old.contains(peer)).map(|(id, _)| Update::Endpoints(*id, endpoints()));
+        gone.chain(added).collect()
+    }
+}

@@ -1,0 +1,78 @@
+//! Kernels without the nftables families `arp` and `bridge`, as Talos has them.
+
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tartan_scenarios::{Lab, programs, run_command, wait_until};
+use tempfile::TempDir;
+
+use crate::{PATIENCE, sh, told};
+
+/// Returns a directory with programs for which the kernel lacks both families.
+fn without_families() -> TempDir {
+    let folder = tempfile::tempdir_in(programs()).unwrap();
+    // Another process writes the scripts: a file that this one has open for writing could not be executed.
+    let script = r#"cc -shared -fPIC -o no_family.so "$0" -ldl
+        for name in tartan tartand tartan-cni; do
+          printf '#!/bin/sh\nLD_PRELOAD=%s/no_family.so exec %s/%s "$@"\n' "$PWD" "$1" $name >$name; chmod +x $name
+        done"#;
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/hosts/no_family.c");
+    run_command(Command::new("sh").args(["-ec", script, source]).arg(programs()).current_dir(folder.path()))
+        .ok();
+    folder
+}
+
+#[test]
+fn routed_pods_with_bpf_guards_need_neither_family() {
+    let (folder, lab) =
+        (without_families(), Lab::up("t-families", &["--preset", "canal", "--nodes", "2", "--pods", "1"]));
+    if lab.status("n1")["guards"] != "programs" {
+        return println!("SKIPPED: this kernel has no BPF guards");
+    }
+    lab.restart_agent_of(folder.path(), "n1");
+    lab.lab(&["pod", "add", "p3", "--node", "n1"]).ok();
+    lab.assert_full(3, &[]);
+    let tables = sh(&lab, "n1", "nft list tables");
+    assert!(!tables.contains("table arp") && !tables.contains("table bridge"), "{tables}");
+    let forged = "ip address add 198.51.100.9/32 dev eth0; ! ping -n -c1 -W0.2 -I 198.51.100.9";
+    lab.in_pod("p3", &["sh", "-c", &format!("{forged} {}", lab.addresses("default/p1")[0])]);
+    assert!(lab.ask("n1", &["denied"]).as_array().unwrap().iter().any(|row| row["reason"] == "ipv4"));
+}
+
+#[test]
+fn a_missing_family_is_named_once_with_its_kernel_option() {
+    let (folder, lab) =
+        (without_families(), Lab::up("t-no-bridge", &["--preset", "flannel", "--nodes", "1", "--pods", "1"]));
+    assert!(!sh(&lab, "n1", "nft list tables").contains("table arp"));
+    lab.end_agent("n1", Signal::SIGTERM);
+    sh(&lab, "n1", "nft delete table bridge tartan; nft delete table inet tartan");
+    lab.start_agent_of(folder.path(), "n1");
+    wait_until("status names the option, and nothing else", PATIENCE, || {
+        let messages = told(&lab, "n1", "KernelOutOfSync");
+        messages.contains("CONFIG_NF_TABLES_BRIDGE") && messages.lines().count() == 1
+    });
+}
+
+#[test]
+fn check_kernel_fails_only_for_features_that_the_preset_needs() {
+    let folder = without_families();
+    let check = |programs: &std::path::Path, preset: &str| {
+        let run = run_command(
+            Command::new(programs.join("tartan")).args(["check", "kernel", "-o", "json", "--preset", preset]),
+        );
+        let is_missing = |row: &&Value| row["required"] == true && row["present"] != true;
+        let missing: Vec<Value> = run
+            .json()
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(is_missing)
+            .map(|row| row["feature"].clone())
+            .collect();
+        (run.code, missing)
+    };
+    assert_eq!(check(&programs(), "weave"), (0, Vec::new()));
+    assert_eq!(check(folder.path(), "flannel"), (1, vec!["nftables-bridge".into()]));
+    assert!(check(folder.path(), "calico").1.iter().all(|feature| feature == "nftables-arp"));
+}

@@ -45,6 +45,15 @@ fn canal_becomes_its_preset_and_keeps_its_encryption() {
 }
 
 #[test]
+fn a_felix_value_is_silent_only_if_tartan_does_what_it_says() {
+    for (action, is_silent) in [("Drop", false), ("Accept", true)] {
+        let spec = format!("{{defaultEndpointToHostAction: {action}}}");
+        let ran = reading("policy lint -f -", &object("FelixConfiguration", "default", &spec));
+        assert_eq!(!ran.stderr.contains("has no effect"), is_silent, "{ran:?}");
+    }
+}
+
+#[test]
 fn cni_directories_are_named_and_only_listed_values_count_as_defaults() {
     let (_, report) = import(&[
         object("Installation", "default", "{cni: {type: Calico, binDir: /var/lib/cni/bin}}"),

@@ -74,7 +74,6 @@ fn three_nodes_fill_one_block_beside_an_older_agent() {
 #[ignore = "minutes: cargo xtask soak"]
 fn older_agents_run_in_new_networks_of_each_preset() {
     let Some((first, second)) = programs_of_54023dff().zip(programs_of_24696540()) else { return };
-    // These agents have no password.
     for settings in
         [&["preset=flannel"][..], &[], &["preset=calico"], &["preset=weave", "encryption=preferred"]]
     {
@@ -84,6 +83,9 @@ fn older_agents_run_in_new_networks_of_each_preset() {
             settings,
             |agents| {
                 let lab = Lab::borrowed(&agents.name().to_string());
+                if settings.contains(&"preset=weave") {
+                    require_encryption(agents, &lab);
+                }
                 for (node, folder) in [("n1", first.path()), ("n2", &second), ("n3", &programs())] {
                     lab.restart_agent_of(folder, node);
                     agents.add_pod(node, &format!("on-{node}"), &[]).unwrap();
@@ -92,6 +94,24 @@ fn older_agents_run_in_new_networks_of_each_preset() {
             },
         );
     }
+}
+
+/// Gives `weave` its default. The agents start without a password.
+fn require_encryption(agents: &Agents, lab: &Lab) {
+    let file = lab.file("n1", "shared-password");
+    run(std::process::Command::new(programs().join("tartan")).args(["encryption", "password"]).arg(&file))
+        .unwrap();
+    for node in ["n1", "n2", "n3"] {
+        lab.configure(node, &format!("password_file = \"{}\"", file.display()));
+    }
+    crate::changes::edit(agents, &json!({"encryption": "required"}));
+    wait_until("the network requires encryption", CATCH_UP, || {
+        list(agents, "clusternetworks")[0]["status"]["conditions"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["status"] == "True")
+    });
 }
 
 /// A pod that has ended keeps its address in the API, while another pod gets it.

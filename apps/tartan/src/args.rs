@@ -545,7 +545,7 @@ pub(crate) enum Check {
     /// Test whether this machine's kernel has the features that Tartan uses; needs root, but no agent
     #[command(after_help = "Example:\n  tartan check kernel --preset canal")]
     Kernel {
-        /// Require only the features of this preset [default: those of all presets]
+        /// Require only the features of this preset [default: all presets]
         #[arg(long, value_parser = preset)]
         preset: Option<Preset>,
     },

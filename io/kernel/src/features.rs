@@ -19,10 +19,10 @@ use crate::{Batch, DenialLog, FlowLogError, Kernel, Marks, NetnsError, Nftables,
 
 const BPF_MOUNT: &str = "/sys/fs/bpf";
 
-/// A part of the kernel that some of Tartan's features need.
+/// A kernel feature that Tartan can use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelFeature {
-    /// An nftables family, with the expressions of Tartan's table.
+    /// An nftables family, including all expressions that Tartan uses in it.
     Tables(TableFamily),
     Veth,
     Bridge,

@@ -17,12 +17,12 @@ pub(super) const NAME_LABEL: &str = "tartan-helper";
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the pod can access.
+/// The pod's level of access to its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// The node's network, with the agent's privileges and directories.
     Agent,
-    /// The same, and the node's `/run` and `/var/lib`.
+    /// The access of [`Access::Agent`], plus the node's `/run` and `/var/lib`.
     Host,
     /// Only the pod network, with raw sockets.
     PodNetwork,

@@ -45,7 +45,7 @@ impl NetworkUpdate {
     pub(super) fn new(wanted: &Settings, revision: Option<&str>, object: &Value) -> NetworkUpdate {
         let annotation =
             |name: &str| object.pointer("/metadata/annotations").and_then(|all| all.get(name)?.as_str());
-        // Nothing tells who chose the values of a network that an earlier release or a user has created.
+        // A network created by a user or an earlier release has no digests, so the origin of its values is unknown.
         let recorded: Option<Digests> =
             annotation(ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
         let (mut digests, history) = (recorded.clone().unwrap_or_default(), HelmHistory::of(object));

@@ -1,4 +1,4 @@
-//! Reading, writing and deleting the objects that people write. Each is a record of the mesh. A ClusterNetwork's newer
+//! Reads, writes and deletes user-defined objects. Each object is one record of the mesh. A ClusterNetwork's newer
 //! settings are a second record, because older members would reject a network with those keys.
 
 use tartan_api::rpc::{Failure, FailureCode};
@@ -30,7 +30,7 @@ fn with_settings(mesh: &Mesh, mut object: Object) -> Object {
     object
 }
 
-/// Returns the writes that give the mesh these records, as far as it lacks them.
+/// Returns a write for each record whose value in the mesh differs.
 fn put_all(mesh: &Mesh, records: impl IntoIterator<Item = (String, Option<Vec<u8>>)>) -> Vec<Input> {
     let changed = records.into_iter().filter(|(key, value)| mesh.record(key) != value.as_deref());
     changed.map(|(key, value)| Input::Put { key, value }).collect()

@@ -136,7 +136,7 @@ impl Election {
 }
 
 /// Returns how long an agent waits until it checks the Lease again. Agents start together, so each wait is random. Otherwise
-/// nobody would check for minutes in a large cluster whose standbys have died, too.
+/// a large cluster would go minutes without a check if the standbys failed together with the holder.
 fn follower_wait(steps: u32, random: u64) -> Duration {
     let longest = u64::try_from((RENEW_INTERVAL * 2 * steps).as_millis()).unwrap_or(u64::MAX);
     RENEW_INTERVAL + Duration::from_millis(random.checked_rem(longest).unwrap_or_default())

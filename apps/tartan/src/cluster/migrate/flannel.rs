@@ -285,7 +285,10 @@ pub(super) fn tartan_network(cluster: &Kubectl) -> Result<Network> {
 /// Returns the reasons why agents would not serve the network. They would report that only after flannel has left the node.
 pub(super) fn refusals(cluster: &Kubectl, network: &Network) -> Result<Vec<String>> {
     // Servers before Kubernetes 1.33 lack the kind, and agents then do not check it either.
-    let services = cluster.list(&["servicecidrs"]).unwrap_or_default();
+    let services = match cluster.list(&["servicecidrs"]) {
+        Err(failure) if failure.message.contains("doesn't have a resource type") => Vec::new(),
+        listed => listed?,
+    };
     let services = services
         .iter()
         .flat_map(|it| items(it, "/spec/cidrs"))

@@ -45,9 +45,14 @@ impl Lab {
     /// Starts a node's agent with the programs of a folder, and waits until it answers.
     #[track_caller]
     pub fn start_agent_of(&self, folder: &Path, node: &str) {
+        self.start_agent_by(&Programs::within(folder).expect("all programs").tartand(), node);
+    }
+
+    /// Starts a node's agent by a program that is `tartand` or executes it, and waits until it answers.
+    #[track_caller]
+    pub fn start_agent_by(&self, program: &Path, node: &str) {
         let (lab, node) = self.names(node);
-        let programs = Programs::within(folder).expect("all programs");
-        agent::start(&lab, &node, &programs).expect("it starts");
+        agent::start_by(&lab, &node, program).expect("it starts");
         agent::wait_for_answer(&lab, &node, PATIENCE, &|| Ok(())).expect("it answers");
     }
 

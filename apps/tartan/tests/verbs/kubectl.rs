@@ -44,6 +44,9 @@ case "$*" in
 "get --output=json nodes") cat "$here/nodes.json" 2>/dev/null || echo '{"items": []}' ;;
 "get --output=json pod uninstall-"*) echo '{"status": {"phase": "Succeeded"}}' ;;
 "get --output=json pod "*) echo '{"spec": {"nodeName": "n2"}}' ;;
+"get --output=json configmap "*) cat "$here/configmap-$4.json" ;;
+"get --output=json node "*) cat "$here/node.json" ;;
+"get --output=json servicecidrs") cat "$here/servicecidrs.json" 2>/dev/null || { cat "$here/error" >&2; exit 1; } ;;
 *"get --output=json "*) echo '{"items": []}' ;;
 "create "*) cat >>"$here/created" ;;
 "logs "*) printf 'This will be done:\n{\n"removed": ["a"], "blocks": [], "restored": [], "kept": [], "failed": []\n}\n' ;;
@@ -286,4 +289,73 @@ fn the_container_that_serves_metrics_ends_when_it_is_asked_to() {
     assert!(line.starts_with("serving the metrics of 127.0.0.1:8475"), "{line}");
     kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0), "it has a handler of its own");
+}
+
+/// Returns a cluster whose only node runs flannel, and in which Tartan is installed.
+fn running_flannel() -> Cluster {
+    let cluster = Cluster::of(Vec::new());
+    let pod = json!({
+        "containers": [{"name": "kube-flannel", "args": ["--ip-masq"]}],
+        "volumes": [{"configMap": {"name": "flannel"}}],
+    });
+    let flannel =
+        json!({"metadata": {"name": "flannel", "namespace": "flannel"}, "spec": {"template": {"spec": pod}}});
+    cluster
+        .write("daemonsets.json", &json!({"items": [flannel, {"metadata": {"name": "tartan"}}]}).to_string());
+    let config = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+    cluster.write("configmap-flannel.json", &json!({"data": {"net-conf.json": config}}).to_string());
+    let network =
+        "{apiVersion: tartan.dev/v1alpha1, kind: ClusterNetwork, metadata: {name: default}, spec: {}}";
+    cluster.write("configmap-tartan.json", &json!({"data": {"network.yaml": network}}).to_string());
+    cluster.write("servicecidrs.json", r#"{"items": []}"#);
+    set_node(&cluster, |_| ());
+    cluster
+}
+
+fn set_node(cluster: &Cluster, edit: impl Fn(&mut Value)) {
+    let annotations = json!({"flannel.alpha.coreos.com/backend-type": "vxlan", "flannel.alpha.coreos.com/public-ip": "192.0.2.1"});
+    let mut node = json!({
+        "metadata": {"name": "n1", "labels": {"tartan.dev/agent": "disabled"}, "annotations": annotations},
+        "status": {
+            "conditions": [{"type": "Ready", "status": "True"}],
+            "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
+        },
+    });
+    edit(&mut node);
+    cluster.write("node.json", &node.to_string());
+    cluster.write("nodes.json", &json!({"items": [node]}).to_string());
+}
+
+#[track_caller]
+fn assert_migration_is_refused(cluster: &Cluster, cause: &str) {
+    let ran = cluster.kubectl_tartan(&["migrate", "n1", "--yes"]);
+    assert!(ran.code != 0 && ran.stderr.contains(cause), "{}", ran.stderr);
+    let is_read_only = |line: &str| {
+        line.starts_with("get ") || line.starts_with("config ") || line.contains("--dry-run=client")
+    };
+    assert!(cluster.read("asked").lines().all(is_read_only), "{}", cluster.read("asked"));
+}
+
+#[test]
+fn migrate_changes_nothing_if_the_services_range_overlaps_or_cannot_be_read() {
+    let cluster = running_flannel();
+    cluster.write("servicecidrs.json", r#"{"items": [{"spec": {"cidrs": ["10.244.128.0/20"]}}]}"#);
+    assert_migration_is_refused(&cluster, "10.244.128.0/20");
+    fs::remove_file(cluster.folder.path().join("servicecidrs.json")).unwrap();
+    cluster.write("error", "Error from server (Forbidden): servicecidrs.networking.k8s.io is forbidden");
+    assert_migration_is_refused(&cluster, "Forbidden");
+    cluster.write("error", r#"error: the server doesn't have a resource type "servicecidrs""#);
+    let ran = cluster.kubectl_tartan(&["migrate", "n1", "--dry-run"]);
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+}
+
+#[test]
+fn migrate_changes_nothing_if_a_node_is_not_prepared() {
+    let cluster = running_flannel();
+    set_node(&cluster, |node| node["status"]["conditions"][0]["status"] = "Unknown".into());
+    assert_migration_is_refused(&cluster, "not ready");
+    set_node(&cluster, |node| node["status"]["addresses"][0]["address"] = "198.51.100.1".into());
+    assert_migration_is_refused(&cluster, "--set interface=");
+    set_node(&cluster, |node| node["metadata"]["labels"] = json!({}));
+    assert_migration_is_refused(&cluster, "both networks run on n1");
 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tartan_kubernetes::{Agents, feed, programs, run};
 use tartan_scenarios::{Lab, wait_until};
 
+use crate::answers::only_from;
 use crate::stage::{CATCH_UP, RANGES, answers, netns, on_newest, wait_until_full};
 
 /// Agents poll for a missing kind after pauses that double. After this time, the next poll is further away than [`SOON`].
@@ -151,5 +152,43 @@ fn no_address_comes_from_a_block_that_calico_has_given_to_a_node() {
         });
         let address = agents.add_pod("n1", "web", &[]).unwrap().addresses[0];
         assert!("192.168.0.64/26".parse::<tartan_model::Cidr>().unwrap().contains(address), "{address}");
+    });
+}
+
+/// The lab has no kube-proxy, so the test writes the rule by which kube-proxy masquerades clients outside its range.
+#[test]
+fn explain_denies_a_service_if_kube_proxy_hides_the_allowed_client() {
+    on_newest("masqueraded", &RANGES, &[], |agents| {
+        let web = agents.add_pod("n1", "web", &[("app", "web")]).unwrap().addresses[0];
+        agents.add_pod("n2", "friend", &[("app", "friend")]).unwrap();
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "web", "namespace": "default"},
+            "spec": {"ports": [{"port": 80}]},
+        });
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+            "metadata": {"name": "web", "namespace": "default", "labels": {"kubernetes.io/service-name": "web"}},
+            "endpoints": [{"addresses": [web]}], "ports": [{"port": 80}],
+        });
+        agents.write(&[only_from("friend"), service, slice]).unwrap();
+        let words = ["get", "service", "web", "--output=jsonpath={.spec.clusterIP}"];
+        let address = run(&mut agents.control().kubectl(&words)).unwrap();
+        let lab = Lab::borrowed(&agents.name().to_string());
+        let explain = |client: &str| lab.verb("n2", &["explain", client, &format!("{address}:80")]);
+        wait_until("the policy is known", CATCH_UP, || explain("node:n2").code == 1);
+        assert_eq!(explain("default/friend").code, 0);
+
+        let rules = format!(
+            "for chain in KUBE-SERVICES KUBE-SVC-WEB KUBE-MARK-MASQ; do iptables -t nat -N $chain; done
+             iptables -t nat -A PREROUTING -j KUBE-SERVICES
+             iptables -t nat -A KUBE-SERVICES -d {address} -p tcp --dport 80 -j KUBE-SVC-WEB
+             iptables -t nat -A KUBE-SVC-WEB ! -s 192.168.0.0/16 -d {address} -p tcp --dport 80 -j KUBE-MARK-MASQ"
+        );
+        lab.on_node("n2", &["sh", "-ec", &rules]);
+        wait_until("explain denies the connection, and names the range", CATCH_UP, || {
+            let explained = explain("default/friend");
+            explained.code == 1 && explained.stdout.contains("clusterCIDR 192.168.0.0/16")
+        });
+        assert_eq!(lab.verb("n2", &["explain", "default/friend", "default/web:80"]).code, 0);
     });
 }

@@ -9,6 +9,7 @@
 
 mod conventions;
 mod firewall;
+mod forwarding;
 mod identity;
 mod kernel_features;
 mod leftovers;

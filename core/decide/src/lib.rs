@@ -14,7 +14,6 @@
 //! - *Sleeve*: the agent's userspace UDP tunnel, an alternative to the kernel's VXLAN.
 //! - *Segment*: a bridged network that forms one Ethernet segment across all nodes.
 //! - A node *serves* a network unless the network has a [`Conflict`].
-#![allow(missing_docs, reason = "items whose name says everything have no comment")]
 
 mod addresses;
 mod apply;

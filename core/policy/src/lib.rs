@@ -43,7 +43,6 @@
 //! then sends the agent an authorization check for each request, which the agent answers with the rules in [`request_rules`].
 //!
 //! [`explain`] reports which rules decide a given connection. [`analysis`] examines the policies as a whole.
-#![allow(missing_docs, reason = "items whose name says everything have no comment")]
 
 mod address_sets;
 pub mod analysis;

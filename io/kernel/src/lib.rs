@@ -6,7 +6,6 @@
 //! *guard* is an anti-spoofing filter, implemented by nftables rules or BPF programs.
 //!
 //! The crate runs no external programs and needs no async runtime. Request sockets block; notification sockets do not.
-#![allow(missing_docs, reason = "items whose name says everything have no comment")]
 
 mod announce;
 mod apply;

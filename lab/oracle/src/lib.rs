@@ -4,7 +4,6 @@
 //! - [`cases`] reads the scenarios in this crate's `cases` directory, each with its expected verdicts.
 //! - [`generate`] generates random clusters, policies and flows.
 //! - [`large_cluster`] fills the compiler with many policies and endpoints, for scale tests.
-#![allow(missing_docs, reason = "many fields of test data only repeat their names")]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -4,7 +4,6 @@
 
 mod agent;
 mod code;
-mod conditions;
 mod layers;
 mod read;
 mod sources;
@@ -38,7 +37,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
 }
 
 fn breaches(workspace: &Workspace) -> Vec<Breach> {
-    let mut found: Vec<Breach> = [layers::LINTS, sources::LINTS, agent::LINTS, conditions::LINTS]
+    let mut found: Vec<Breach> = [layers::LINTS, sources::LINTS, agent::LINTS]
         .concat()
         .iter()
         .flat_map(|lint| lint(workspace))

@@ -5,9 +5,11 @@ use std::time::Instant;
 
 use tartan_dataplane::Denial;
 use tartan_decide::{Denials, World, query};
+use tartan_model::Code;
 use tracing::info;
 
 use crate::kernel::NodeKernel;
+use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::reply::error_chain;
 
@@ -82,21 +84,35 @@ impl DenialLog {
         &self.heard
     }
 
-    pub(crate) fn start(&self) -> Instant {
-        self.start
-    }
-
-    /// How often not all could be read.
-    pub(crate) fn lost(&self) -> u64 {
-        self.log.as_ref().map_or(0, tartan_kernel::DenialLog::lost)
-    }
-
-    /// Why there is no log, if there is none.
+    /// Returns why the log cannot be read.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.log.as_ref().err().map(String::as_str)
+    }
+
+    pub(crate) fn start(&self) -> Instant {
+        self.start
     }
 }
 
 fn open(kernel: &impl NodeKernel) -> Result<tartan_kernel::DenialLog, String> {
     kernel.denial_log().map_err(|error| error_chain(&error))
+}
+
+impl Monitored for DenialLog {
+    fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
+        if let Some(reason) = self.failure()
+            && cx.has_policy()
+        {
+            let message = format!(
+                "`tartan denied` cannot show denied packets: {reason}; stop any other process that reads this log, \
+                 then run the command again"
+            );
+            out.add(Code::DenialLogUnavailable, message);
+        }
+    }
+
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        let lost = self.log.as_ref().map_or(0, tartan_kernel::DenialLog::lost);
+        out.counter("policy_log_lost", "Overflows of the policy packet log", &[], lost);
+    }
 }

@@ -14,6 +14,7 @@ use tracing::{info, warn};
 pub(crate) use recorder::{Recorder, Source};
 
 use crate::kernel::NodeKernel;
+use crate::monitor::{Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::reply::{error_chain, failure};
 
@@ -118,5 +119,13 @@ impl FlowLog {
             State::Disabled(reason) => inactive(*reason != NoFlowLog::Off, reason.to_string()),
             State::Failed { reason, .. } => inactive(true, reason.clone()),
         }
+    }
+}
+
+impl Monitored for FlowLog {
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        let FlowLogStatus { active, lost_events, .. } = self.status();
+        out.gauge("flow_log_active", "1 if the node records connections", &[], active);
+        out.counter("flow_log_lost_events", "Conntrack events that were not read in time", &[], lost_events);
     }
 }

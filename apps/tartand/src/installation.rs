@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tartan_api::conflist::{FILE, LOOPBACK, PLUGIN, is_config};
-use tartan_model::{Port, SleeveEnd};
+use tartan_model::{Code, Port, Severity, SleeveEnd};
 use tartan_objects::network::Settings;
 use tracing::warn;
 
 use crate::config::{Config, Guards};
+use crate::monitor::{Conditions, Context, Monitored, Report};
 
 /// Where the manifest mounts the node's directory of CNI plugins.
 const PLUGINS: &str = "/opt/cni/bin";
@@ -150,6 +151,51 @@ fn plugins_in(text: &str) -> Vec<String> {
     let config: Value = serde_json::from_str(text).unwrap_or_default();
     let plugins = config.get("plugins").and_then(Value::as_array).into_iter().flatten().chain([&config]);
     plugins.filter_map(|plugin| Some(plugin.get("type")?.as_str()?.to_owned())).collect()
+}
+
+impl Monitored for Installation {
+    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
+        if !out.includes(Severity::Unhealthy) {
+            return;
+        }
+        if let Some(path) = self.foreign_config() {
+            let message = format!(
+                "new pods get another network: the container runtime uses {}, which sorts before Tartan's file; remove it from \
+                 this node, and replace the pods that started with it",
+                path.display()
+            );
+            out.add(Code::ForeignCniConfig, message);
+        }
+        for path in self.missing_plugins() {
+            let message = format!(
+                "no pod can start: the CNI plugin {} is missing; delete this node's agent pod to install it again",
+                path.display()
+            );
+            out.add(Code::CniPluginMissing, message);
+        }
+        if let Some((path, error)) = self.unwritten_config() {
+            out.add(
+                Code::CniConfigMissing,
+                format!("no pod can start: cannot write {}: {error}", path.display()),
+            );
+        }
+        if !out.includes(Severity::Warning) {
+            return;
+        }
+        for path in self.missing_chained_plugins() {
+            let message = format!(
+                "Tartan's conflist refers to the CNI plugin {}, which is missing; no pod starts unless the runtime \
+                 finds it elsewhere",
+                path.display()
+            );
+            out.push(Report::new(Code::CniPluginMissing, message).at(Severity::Warning));
+        }
+        if self.is_locked_down() {
+            let message = "the kernel runs with lockdown=confidentiality, which forbids Tartan's BPF programs: guards use nftables, \
+                           and there is no fast path; lockdown=integrity allows both";
+            out.add(Code::KernelLockedDown, message);
+        }
+    }
 }
 
 #[cfg(test)]

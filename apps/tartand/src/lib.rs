@@ -17,6 +17,7 @@ pub mod installation;
 pub mod kernel;
 pub mod machine;
 pub mod metrics;
+mod monitor;
 pub mod name_status;
 pub mod names;
 pub mod node;

@@ -6,8 +6,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use tartan_decide::query::NameClient;
 use tartan_decide::{Update, World, query};
-use tartan_model::{ContainerId, IfName};
+use tartan_model::{Code, ContainerId, IfName, Names};
 
+use crate::monitor::{Conditions, Context, Monitored};
 use crate::state::NodeState;
 
 /// The state of the DNS server, as its thread reports it.
@@ -49,10 +50,6 @@ impl NameStatus {
         self.report = report;
     }
 
-    pub(crate) fn report(&self) -> &NameReport {
-        &self.report
-    }
-
     pub(crate) fn clients(&self) -> NameClients {
         self.clients.clone()
     }
@@ -66,5 +63,28 @@ impl NameStatus {
     /// would use no other server.
     pub(crate) fn servers(&self, world: &World) -> Vec<IpAddr> {
         if self.report.failure.is_some() { Vec::new() } else { query::name_servers(world) }
+    }
+}
+
+impl Monitored for NameStatus {
+    fn conditions(&self, Context { world, .. }: &Context<'_>, out: &mut Conditions) {
+        let is_too_old =
+            query::lacks_name_servers(world) && world.workloads.in_service().any(|it| it.container.is_some());
+        if let Some(reason) =
+            is_too_old.then_some("this kernel is older than Linux 5.18").or(self.report.failure.as_deref())
+        {
+            out.add(Code::NamesNotServed, format!("containers cannot resolve each other's names: {reason}"));
+        }
+        // A firewall is right to drop queries from other machines.
+        let uplink = world.local.uplink().map(|uplink| &uplink.name);
+        let links = Names::of(self.report.blocked_links.iter().filter(|link| Some(*link) != uplink));
+        if links.count() > 0 {
+            let message = format!(
+                "this host's firewall drops DNS queries from {links}, so lookups there are slow or fail; allow UDP and TCP port 53 to \
+                {} from these interfaces",
+                Names::of(self.servers(world)),
+            );
+            out.add(Code::NamesBlocked, message);
+        }
     }
 }

@@ -14,6 +14,7 @@ use tartan_model::{AttachmentKey, Endpoint};
 
 use crate::authorizer::Authorizer;
 use crate::kernel::{KernelSync, NodeKernel};
+use crate::monitor::{Context, Monitored, Samples};
 use crate::pods::open_place;
 use crate::state::{NodeState, leads_there};
 
@@ -154,5 +155,18 @@ impl Proxies {
     pub(crate) fn silent(&self, now: Instant) -> Vec<AttachmentKey> {
         let old = self.held.iter().filter(|(_, since)| now.duration_since(**since) >= SILENCE);
         old.map(|(key, _)| key).filter(|key| !self.authorizer.has_asked(key)).cloned().collect()
+    }
+}
+
+impl Monitored for Proxies {
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        if self.answered() > 0 {
+            out.gauge(
+                "authorizer_pods",
+                "Pods whose proxies use this agent for authorization",
+                &[],
+                self.answered(),
+            );
+        }
     }
 }

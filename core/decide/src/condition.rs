@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family, Mtu, Name, Names, NetworkName, NoUplink, NodeId, NodeName, Path, PodName};
+use tartan_model::{
+    Cidr, Code, Family, Mtu, Name, Names, NetworkName, NoUplink, NodeId, NodeName, Path, PodName, Severity,
+};
 use tartan_paths::Reason;
 use tartan_policy::form::PolicyId;
 use thiserror::Error;
@@ -253,46 +255,48 @@ pub enum Condition {
 
 impl Condition {
     /// Returns the stable, machine-readable code of the condition.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> Code {
         match self {
-            Condition::Unserved { .. } => "NetworkNotServed",
-            Condition::NoUplink(_) => "NoUplink",
-            Condition::NoBlock { .. } => "NoAddressBlock",
-            Condition::PoolExhausted { .. } => "PoolExhausted",
-            Condition::ReservedElsewhere { .. } => "ReservedBlockHeldElsewhere",
-            Condition::TooManyRanges { .. } => "TooManyRemovedPools",
-            Condition::SmallUnderlay { .. } => "UnderlayMtuTooSmall",
-            Condition::MixedAttachments { .. } => "MixedAttachments",
-            Condition::OldAttachment { .. } => "AttachmentChanged",
-            Condition::OutsidePools { .. } => "PodsOutsidePools",
-            Condition::MtuLowered { .. } => "MtuLowered",
+            Condition::Unserved { .. } => Code::NetworkNotServed,
+            Condition::NoUplink(_) => Code::NoUplink,
+            Condition::NoBlock { .. } => Code::NoAddressBlock,
+            Condition::PoolExhausted { .. } => Code::PoolExhausted,
+            Condition::ReservedElsewhere { .. } => Code::ReservedBlockHeldElsewhere,
+            Condition::TooManyRanges { .. } => Code::TooManyRemovedPools,
+            Condition::SmallUnderlay { .. } => Code::UnderlayMtuTooSmall,
+            Condition::MixedAttachments { .. } => Code::MixedAttachments,
+            Condition::OldAttachment { .. } => Code::AttachmentChanged,
+            Condition::OutsidePools { .. } => Code::PodsOutsidePools,
+            Condition::MtuLowered { .. } => Code::MtuLowered,
             Condition::NoPath { reason, .. } => reason.code(),
-            Condition::BlockTakenOver { .. } => "BlockTakenOver",
-            Condition::OlderLenders { .. } | Condition::PodsMatchHosts { .. } => "BorrowedAddressUnprotected",
-            Condition::ExtraAddressesBlocked { .. } => "ExtraAddressesBlocked",
-            Condition::AddressInUseTwice { .. } => "AddressInUseTwice",
-            Condition::TooMuchPolicy { .. } | Condition::TooMuchHostPolicy { .. } => "PolicyTooLarge",
-            Condition::NoTier { .. } => "TierMissing",
-            Condition::IdleCallRules { .. } => "HttpRulesWithoutEffect",
-            Condition::UnaskedCallRules { .. } => "NobodyAsks",
-            Condition::TakenSocket { .. } => "AuthorizerNameTaken",
-            Condition::ClosedRules { .. } => "PolicyRuleNotUnderstood",
-            Condition::Hazard { .. } => "ObjectInvalid",
-            Condition::NoProfile { .. } => "ProfileMissing",
-            Condition::NoHostLink { .. } => "HostInterfaceUnknown",
-            Condition::LackingKinds { .. } | Condition::LackingServiceMesh { .. } => "NodesLackKinds",
-            Condition::LackingProtections { .. } => "NodesLackProtections",
-            Condition::IdlePolicies { .. } => "PoliciesNotEnforced",
-            Condition::IdleBgp { .. } => "BgpObjectsWithoutEffect",
-            Condition::IdleLoadBalancerPool { .. } => "IpPoolWithoutEffect",
-            Condition::NoFilter { .. } => "BgpFilterMissing",
-            Condition::NoSession { .. } => "BgpSessionNotConfigured",
-            Condition::IdlePeers { .. } => "BgpPeerWithoutEffect",
-            Condition::FilterBypassed { .. } => "BgpFilterBypassed",
-            Condition::GatewayOffLink { .. } => "BgpGatewayOffLink",
-            Condition::PoolOverlap { .. } => "IpPoolsOverlap",
-            Condition::PoolsForSome { .. } => "NamespacesWithoutIpPool",
-            Condition::NetworkGone { .. } => "NetworkGone",
+            Condition::BlockTakenOver { .. } => Code::BlockTakenOver,
+            Condition::OlderLenders { .. } | Condition::PodsMatchHosts { .. } => {
+                Code::BorrowedAddressUnprotected
+            }
+            Condition::ExtraAddressesBlocked { .. } => Code::ExtraAddressesBlocked,
+            Condition::AddressInUseTwice { .. } => Code::AddressInUseTwice,
+            Condition::TooMuchPolicy { .. } | Condition::TooMuchHostPolicy { .. } => Code::PolicyTooLarge,
+            Condition::NoTier { .. } => Code::TierMissing,
+            Condition::IdleCallRules { .. } => Code::HttpRulesWithoutEffect,
+            Condition::UnaskedCallRules { .. } => Code::NobodyAsks,
+            Condition::TakenSocket { .. } => Code::AuthorizerNameTaken,
+            Condition::ClosedRules { .. } => Code::PolicyRuleNotUnderstood,
+            Condition::Hazard { .. } => Code::ObjectInvalid,
+            Condition::NoProfile { .. } => Code::ProfileMissing,
+            Condition::NoHostLink { .. } => Code::HostInterfaceUnknown,
+            Condition::LackingKinds { .. } | Condition::LackingServiceMesh { .. } => Code::NodesLackKinds,
+            Condition::LackingProtections { .. } => Code::NodesLackProtections,
+            Condition::IdlePolicies { .. } => Code::PoliciesNotEnforced,
+            Condition::IdleBgp { .. } => Code::BgpObjectsWithoutEffect,
+            Condition::IdleLoadBalancerPool { .. } => Code::IpPoolWithoutEffect,
+            Condition::NoFilter { .. } => Code::BgpFilterMissing,
+            Condition::NoSession { .. } => Code::BgpSessionNotConfigured,
+            Condition::IdlePeers { .. } => Code::BgpPeerWithoutEffect,
+            Condition::FilterBypassed { .. } => Code::BgpFilterBypassed,
+            Condition::GatewayOffLink { .. } => Code::BgpGatewayOffLink,
+            Condition::PoolOverlap { .. } => Code::IpPoolsOverlap,
+            Condition::PoolsForSome { .. } => Code::NamespacesWithoutIpPool,
+            Condition::NetworkGone { .. } => Code::NetworkGone,
         }
     }
 
@@ -316,49 +320,16 @@ impl Condition {
         }
     }
 
-    /// Returns true if the condition means that this node has not fully applied its configuration. All other conditions
-    /// are only warnings.
-    pub fn is_unfinished(&self) -> bool {
-        !matches!(
-            self,
-            Condition::NoPath { .. }
-                | Condition::MixedAttachments { .. }
-                | Condition::OldAttachment { .. }
-                | Condition::OutsidePools { .. }
-                | Condition::MtuLowered { .. }
-                | Condition::SmallUnderlay { .. }
-                | Condition::ReservedElsewhere { .. }
-                | Condition::BlockTakenOver { .. }
-                | Condition::OlderLenders { .. }
-                | Condition::PodsMatchHosts { .. }
-                | Condition::AddressInUseTwice { .. }
-                | Condition::ExtraAddressesBlocked { .. }
-                | Condition::IdlePolicies { .. }
-                | Condition::NoTier { .. }
-                | Condition::IdleCallRules { .. }
-                | Condition::UnaskedCallRules { .. }
-                | Condition::TakenSocket { .. }
-                | Condition::ClosedRules { .. }
-                | Condition::Hazard { .. }
-                | Condition::NoProfile { .. }
-                | Condition::NoHostLink { .. }
-                | Condition::LackingKinds { .. }
-                | Condition::LackingServiceMesh { .. }
-                | Condition::LackingProtections { .. }
-                | Condition::IdleBgp { .. }
-                | Condition::IdleLoadBalancerPool { .. }
-                | Condition::NoFilter { .. }
-                | Condition::NoSession { .. }
-                | Condition::IdlePeers { .. }
-                | Condition::FilterBypassed { .. }
-                | Condition::GatewayOffLink { .. }
-                | Condition::PoolOverlap { .. }
-                | Condition::PoolsForSome { .. }
-                // In these cases the configuration itself denies this node a block.
-                | Condition::PoolExhausted {
-                    reason: NoFreeBlock::NoEligiblePool | NoFreeBlock::MaxBlocks(_) | NoFreeBlock::AutoAllocationDisabled,
-                    ..
-                }
-        )
+    pub fn severity(&self) -> Severity {
+        match self {
+            Condition::TooMuchHostPolicy { .. } => Severity::NotReady,
+            // In these cases the configuration itself denies this node a block.
+            Condition::PoolExhausted {
+                reason:
+                    NoFreeBlock::NoEligiblePool | NoFreeBlock::MaxBlocks(_) | NoFreeBlock::AutoAllocationDisabled,
+                ..
+            } => Severity::Unhealthy,
+            _ => self.code().severity(),
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tartan_model::{NodeId, NodeName};
+use tartan_model::{Code, NodeId, NodeName};
 
 use crate::life::{Life, Peer};
 use crate::members::MemberState;
@@ -14,15 +14,12 @@ const PATIENCE: Moment = Moment::from_secs(5);
 /// How many names are told.
 const MAX_NAMES: usize = 3;
 
-/// Something that people should know.
+/// A condition of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
-    /// What it is, for scripts.
-    pub code: &'static str,
-    /// The same in words, and what to do.
+    pub code: Code,
+    /// What is wrong, and what to do.
     pub message: String,
-    /// This node is not whole as long as it is so.
-    pub is_unfinished: bool,
 }
 
 /// The mesh as this node knows it.
@@ -100,11 +97,11 @@ impl Mesh {
         if !missing.is_empty() && waited >= PATIENCE {
             let what = "unowned address blocks can be reused once every node has answered";
             let message = format!("{what}: {}", advice(&missing));
-            notes.push(Note { code: "RecountWaits", message, is_unfinished: false });
+            notes.push(Note { code: Code::RecountWaits, message });
         }
         if self.ring.is_full() {
             let message = "every address block is in use: delete pods, or add a pool".into();
-            notes.push(Note { code: "RangeFull", message, is_unfinished: false });
+            notes.push(Note { code: Code::RangeFull, message });
         }
         let name = |node: &NodeId| {
             let life = self.ring.table.life_of(node);
@@ -116,7 +113,7 @@ impl Mesh {
                 "{key} was written on {kept} and on {lost} during a network partition: the version from \
                  {kept} is in use; if the other one was right, apply it again"
             );
-            notes.push(Note { code: "ObjectOverwritten", message, is_unfinished: false });
+            notes.push(Note { code: Code::ObjectOverwritten, message });
         }
         let removed: Vec<&str> = self.records.outdated().collect();
         if !removed.is_empty() {
@@ -125,14 +122,14 @@ impl Mesh {
                  other nodes no longer have; apply them again if you need them: {}",
                 removed.join(", ")
             );
-            notes.push(Note { code: "ObjectsRemoved", message, is_unfinished: false });
+            notes.push(Note { code: Code::ObjectsRemoved, message });
         }
         notes
     }
 
     fn registration_notes(&self) -> Vec<Note> {
         if let Some(refusal) = self.ring.refusal() {
-            return vec![Note { code: "NameInUse", message: refusal.into(), is_unfinished: true }];
+            return vec![Note { code: Code::NameInUse, message: refusal.into() }];
         }
         let (missing, waited) = self.ring.missing_witnesses(self.env.now.moment);
         if self.ring.is_member() || waited < PATIENCE {
@@ -146,7 +143,7 @@ impl Mesh {
                 advice(&missing)
             )
         };
-        vec![Note { code: "JoinWaits", message, is_unfinished: true }]
+        vec![Note { code: Code::JoinWaits, message }]
     }
 }
 

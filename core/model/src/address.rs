@@ -66,6 +66,14 @@ impl Family {
         }
     }
 
+    /// Returns `ipv4` or `ipv6`, as in the names of sets and the labels of metrics.
+    pub const fn lowercase(self) -> &'static str {
+        match self {
+            Family::Ipv4 => "ipv4",
+            Family::Ipv6 => "ipv6",
+        }
+    }
+
     /// Bits in an address: 32 or 128.
     pub const fn bits(self) -> u8 {
         match self {

@@ -4,6 +4,7 @@
 
 mod address;
 mod bandwidth;
+mod condition;
 mod container;
 mod encryption;
 mod feature;
@@ -22,6 +23,7 @@ mod verdict;
 
 pub use address::{AddressError, Cidr, Family, InterfaceAddress, Mac, Mtu, Port, Vni};
 pub use bandwidth::{Bandwidth, RateLimit};
+pub use condition::{Code, Severity};
 pub use container::{Container, MAX_EXTRA_ADDRESSES, MAX_NAMES, NAME_SERVERS, Runtime};
 pub use encryption::Encryption;
 pub use feature::{Feature, KNOWN_KINDS};

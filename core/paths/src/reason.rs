@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use tartan_model::{Cidr, Family, NetworkName, Node, NodeName, PathFault};
+use tartan_model::{Cidr, Code, Family, NetworkName, Node, NodeName, PathFault};
 use thiserror::Error;
 
 /// Why a path to a peer is not taken.
@@ -179,24 +179,24 @@ pub enum Carrier {
 
 impl Reason {
     /// A stable word for programs.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> Code {
         match self {
-            Reason::NoCommonFamily { .. } => "NoCommonAddressFamily",
-            Reason::SameAddress { .. } => "SameNodeAddress",
-            Reason::SharedAddress { .. } => "SharedPublicAddress",
-            Reason::InPool { .. } => "PeerAddressInPool",
-            Reason::NoNextHop { .. } => "NoNextHop",
-            Reason::OtherLink { .. } => "PeerOnOtherLink",
-            Reason::OneSided { .. } => "PeerSeesOtherLink",
-            Reason::Nat { .. } | Reason::ObservedNat { .. } | Reason::BlockedByNat { .. } => "BehindNat",
-            Reason::NoSleeve { .. } => "NoSleeve",
-            Reason::NoRelay { .. } => "NoRelay",
-            Reason::Fault { fault: PathFault::LargePacketsLost, .. } => "PathLosesLargePackets",
-            Reason::Fault { fault: PathFault::Loss(_), .. } => "PathLosesPackets",
-            Reason::Fault { .. } => "PathNotAnswering",
-            Reason::NotEncrypted { .. } => "PathNotEncrypted",
-            Reason::NoKeys { .. } => "NoKeys",
-            Reason::NoIpsec { .. } => "NoIpsec",
+            Reason::NoCommonFamily { .. } => Code::NoCommonAddressFamily,
+            Reason::SameAddress { .. } => Code::SameNodeAddress,
+            Reason::SharedAddress { .. } => Code::SharedPublicAddress,
+            Reason::InPool { .. } => Code::PeerAddressInPool,
+            Reason::NoNextHop { .. } => Code::NoNextHop,
+            Reason::OtherLink { .. } => Code::PeerOnOtherLink,
+            Reason::OneSided { .. } => Code::PeerSeesOtherLink,
+            Reason::Nat { .. } | Reason::ObservedNat { .. } | Reason::BlockedByNat { .. } => Code::BehindNat,
+            Reason::NoSleeve { .. } => Code::NoSleeve,
+            Reason::NoRelay { .. } => Code::NoRelay,
+            Reason::Fault { fault: PathFault::LargePacketsLost, .. } => Code::PathLosesLargePackets,
+            Reason::Fault { fault: PathFault::Loss(_), .. } => Code::PathLosesPackets,
+            Reason::Fault { .. } => Code::PathNotAnswering,
+            Reason::NotEncrypted { .. } => Code::PathNotEncrypted,
+            Reason::NoKeys { .. } => Code::NoKeys,
+            Reason::NoIpsec { .. } => Code::NoIpsec,
         }
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tartan_api::explain::Party;
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::{ConditionRow, NodeRow, Status};
-use tartan_model::HealthState;
+use tartan_model::{Code, HealthState};
 
 use crate::ask::Agent;
 use crate::kubectl::{Kubectl, ready_condition, text};
@@ -63,7 +63,7 @@ impl Kubectl {
         let running: BTreeSet<&str> = agents.iter().map(|agent| agent.node.as_str()).collect();
         for node in nodes.iter_mut().filter(|node| !running.contains(node.name.as_str())) {
             let condition = |reason| ConditionRow {
-                code: "AgentNotRunning".into(),
+                code: Code::AgentNotRunning.to_string(),
                 message: format!("{NO_AGENT}: {reason}"),
                 count: 1,
             };
@@ -177,7 +177,7 @@ impl Answers<Status> {
     /// Returns the status of every node as JSON. A node that did not answer has only the fields about its health.
     pub(crate) fn with_missing(&self) -> BTreeMap<&String, Value> {
         let missing = self.missing.iter().map(|(node, reason)| {
-            let condition = json!({"code": "AgentNotRunning", "message": reason, "count": 1});
+            let condition = json!({"code": Code::AgentNotRunning.as_str(), "message": reason, "count": 1});
             let status =
                 json!({"node": node, "healthy": false, "state": "unknown", "reasons": [reason], "warnings": [], "conditions": [condition]});
             (node, status)

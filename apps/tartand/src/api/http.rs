@@ -5,7 +5,6 @@ use std::sync::Arc;
 use tartan_http::{Handler, Reply};
 
 use crate::api::forecasts::StagedCount;
-use crate::api::gauges::{LastCounts, collect};
 use crate::api::observer::{Observer, PATIENCE};
 use crate::cluster::{ClusterBackend, Members};
 use crate::event::Inbox;
@@ -18,7 +17,6 @@ pub struct HttpApi {
     inbox: Inbox,
     observer: Observer,
     metrics: Arc<Metrics>,
-    last: Arc<LastCounts>,
     staged: StagedCount,
 }
 
@@ -40,7 +38,6 @@ impl HttpApi {
             inbox: inbox.clone(),
             observer: Observer::new(inbox, cluster),
             metrics,
-            last: Arc::default(),
             staged: StagedCount::default(),
         }
     }
@@ -67,9 +64,9 @@ impl HttpApi {
 
     fn metrics(&self, accept: &str) -> Reply {
         self.metrics.policy_staged.set(self.staged.get(&self.inbox, PATIENCE));
-        let (metrics, last) = (self.metrics.clone(), self.last.clone());
+        let metrics = self.metrics.clone();
         let collected = self.observer.ask(Needs::METRICS, move |view, members, is_answering| {
-            collect(view, members, is_answering, &metrics, &last);
+            view.scrape(members, is_answering, &metrics);
         });
         if collected.is_err() {
             // What was measured before may not hold any more; counters stay right.

@@ -1,15 +1,11 @@
 //! The agent's outside: its socket for the command line and the CNI plugin, and HTTP for monitoring.
 
-mod bgp_gauges;
 mod confirmation;
 mod flows;
 mod forecasts;
-mod gauges;
 mod http;
-mod mesh_gauges;
 mod observer;
 mod outages;
-mod sleeve_gauges;
 mod test_packet;
 
 use std::net::IpAddr;

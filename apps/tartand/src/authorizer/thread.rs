@@ -265,7 +265,7 @@ impl ProxyJudge {
             Answer::Deny(_) => "denied",
             Answer::Unavailable => "error",
         };
-        self.metrics.authorizer.count(outcome, since.elapsed());
+        self.metrics.record_authorization(outcome, since.elapsed());
         reply.send(answer);
     }
 }

@@ -88,6 +88,10 @@ struct Entry {
 }
 
 impl Admission {
+    pub(crate) fn installation(&self) -> &Installation {
+        &self.installation
+    }
+
     pub(super) fn new(installation: Installation) -> Admission {
         Admission { installation, networks: BTreeMap::new(), pools: BTreeMap::new() }
     }

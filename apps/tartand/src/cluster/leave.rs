@@ -10,6 +10,7 @@ use tracing::{info, warn};
 
 use crate::cluster::{ClusterCommand, ClusterSync, Exit, LeaveDecision};
 use crate::kernel::{KernelSync, NodeKernel};
+use crate::monitor::pod_names;
 use crate::reply::{Reply, failure};
 use crate::state::NodeState;
 
@@ -19,8 +20,6 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(8);
 /// How many reasons are told at most.
 const MAX_REASONS: usize = 10;
-/// How many pods are named at most.
-const MAX_NAMES: usize = 10;
 
 /// This node is asked to leave.
 pub struct LeaveRequest {
@@ -88,7 +87,7 @@ impl ClusterSync {
         let message = format!(
             "pods are on this node: {}; nothing was changed: move them away first, or remove their interfaces \
              with --force",
-            names(pods.iter())
+            pod_names(pods.iter())
         );
         Some(failure(FailureCode::InUse, message))
     }
@@ -184,14 +183,4 @@ impl ClusterSync {
         leave.reply.send(Err(failure(why.code, format!("{why}; the node stays in the cluster"))));
         state.mark_all_dirty();
     }
-}
-
-/// Pods by their names, as far as they are few.
-pub(crate) fn names<'a>(pods: impl ExactSizeIterator<Item = &'a PodName>) -> String {
-    let more = pods.len().saturating_sub(MAX_NAMES);
-    let mut names: Vec<String> = pods.take(MAX_NAMES).map(ToString::to_string).collect();
-    if more > 0 {
-        names.push(format!("and {more} more"));
-    }
-    names.join(", ")
 }

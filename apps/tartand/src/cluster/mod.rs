@@ -10,6 +10,7 @@ mod hold;
 pub mod kube;
 pub mod kv;
 mod leave;
+mod monitor;
 mod published;
 mod separate;
 mod servers;
@@ -30,7 +31,6 @@ pub use backend::{
     MeshDrops, NodeHealth, OwnEntry, Removal, ServiceTargets, Unconfirmed,
 };
 pub use leave::LeaveRequest;
-pub(crate) use leave::names;
 pub use start::start;
 
 use crate::installation::Installation;
@@ -318,26 +318,9 @@ impl ClusterSync {
         &self.notes
     }
 
-    pub(crate) fn admission(&self) -> &Admission {
-        &self.admission
-    }
-
-    pub(crate) fn findings(&self) -> &KubeFindings {
-        &self.findings
-    }
-
-    /// Returns why the container runtime says that it has no network, and since when.
-    pub(crate) fn runtime_error(&self) -> Option<&(String, Instant)> {
-        self.runtime_error.as_ref()
-    }
-
     /// The mesh, if there is one.
     pub(crate) fn mesh(&self) -> Option<&dyn MeshControl> {
         self.backend.mesh()
-    }
-
-    pub(crate) fn unreadable(&self) -> &[String] {
-        &self.unreadable
     }
 
     /// What is known from memory only, in words, and since when.

@@ -13,8 +13,10 @@ use tartan_dataplane::SysctlKey;
 
 pub(crate) use sweeper::Sweeper;
 pub(crate) use switches::Switches;
+use tartan_model::Code;
 
 use crate::kernel::{Needs, NodeKernel};
+use crate::monitor::{Conditions, Context, Monitored, Samples};
 use crate::poll::PollSet;
 use crate::state::NodeState;
 
@@ -68,5 +70,36 @@ impl Conntrack {
             self.switches.settle(kernel, state.world(), now);
         }
         self.sweeper.settle(state, kernel, self.switches.timed_since_us(), now);
+    }
+}
+
+impl Usage {
+    /// Returns a message if the table is almost full.
+    pub(crate) fn shortage(self) -> Option<String> {
+        const FULL_PERCENT: u64 = 90;
+        let Usage { entries, limit } = self;
+        (limit > 0 && u64::from(entries) * 100 >= u64::from(limit) * FULL_PERCENT).then(|| {
+            format!(
+                "the conntrack table has at least {FULL_PERCENT}% of its {limit} entries, and the kernel drops new \
+                 connections when it is full; raise the sysctl net.netfilter.nf_conntrack_max"
+            )
+        })
+    }
+}
+
+impl Monitored for Conntrack {
+    fn conditions(&self, _: &Context<'_>, out: &mut Conditions) {
+        out.add_each(Code::ConntrackTableFull, self.usage.shortage());
+    }
+
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        let Usage { entries, limit } = self.usage;
+        out.gauge("conntrack_entries", "Entries in the node's conntrack table", &[], entries);
+        out.gauge(
+            "conntrack_capacity",
+            "Maximum number of conntrack entries, or 0 if there is none",
+            &[],
+            limit,
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Probes of the paths to other nodes: sends what the engine of `core/probe` wants, and hands it the answers.
 
 mod connectivity;
+mod monitor;
 mod peer_log;
 mod peer_paths;
 mod publisher;
@@ -244,7 +245,7 @@ impl Prober {
                 debug!("peer {name}: {} answers", words::family_word(target.family));
             }
             Health::Unknown => {}
-            _ => self.health_log.note_health(name, target, describe(world, peer, target, moment), now),
+            _ => self.health_log.note_health(name, target, describe(world, peer, target, Some(moment)), now),
         }
     }
 }

@@ -21,7 +21,7 @@ impl Prober {
             rtt_ms: measured().filter_map(|target| target.rtt).max().map(millis),
             loss: measured().map(|target| target.loss).max().map(|percent| f64::from(percent) / 100.0),
             path_mtu: measured().map(|target| target.path_mtu).min().flatten(),
-            reason: self.path_errors(world, peer, now),
+            reason: self.path_errors(world, peer, Some(now)),
         }
     }
 
@@ -40,7 +40,7 @@ impl Prober {
     }
 
     /// Describes what is wrong with the paths to a peer. Families and networks with the same fault share a sentence.
-    pub(crate) fn path_errors(&self, world: &World, peer: &NodeId, now: Moment) -> Option<String> {
+    pub(crate) fn path_errors(&self, world: &World, peer: &NodeId, now: Option<Moment>) -> Option<String> {
         let targets: Vec<TargetReport> = self.engine().report(peer).collect();
         let is_ill = |target: &&TargetReport| target.health != Health::Works || target.is_lossy;
         let of = |health| targets.iter().filter(is_ill).filter(move |target| target.health == health);
@@ -58,17 +58,10 @@ impl Prober {
 /// The least MTU of a link that carries IPv6 (RFC 8200, section 5).
 const MIN_IPV6_MTU: u16 = 1280;
 
-/// Describes what is wrong with a path. The text is empty if nothing is.
-pub(crate) fn describe(world: &World, peer: &NodeId, target: &TargetReport, now: Moment) -> String {
+/// Describes what is wrong with a path. The text is empty if nothing is. Without `now`, it has no durations.
+pub(crate) fn describe(world: &World, peer: &NodeId, target: &TargetReport, now: Option<Moment>) -> String {
     let way = way(target.path);
-    let ago = |moment| seconds(now.saturating_sub(moment));
-    let silence = match (target.answered, target.silent) {
-        (Some(answered), _) => {
-            format!("for {} (last answer {} UTC)", ago(answered), clock(now.saturating_sub(answered)))
-        }
-        (None, Some(silent)) => format!("for {} (none since the path was chosen)", ago(silent)),
-        (None, None) => "yet".into(),
-    };
+    let silence = silence(target.answered, target.silent, now);
     let carrier = carrier(world, peer, &target.network, target.path);
     match target.health {
         Health::Works if target.is_lossy => {
@@ -78,13 +71,13 @@ pub(crate) fn describe(world: &World, peer: &NodeId, target: &TargetReport, now:
         Health::Dead => {
             let cause = nat_as_cause(world, peer)
                 .unwrap_or_else(|| cause_of_silence(target.path, carrier, target.host_answers));
-            format!("no answer {way} {silence}{cause}")
+            format!("no answer {way}{silence}{cause}")
         }
         Health::OneWay => {
             let blocked = carrier.filter(|_| target.host_answers != Some(false));
             let blocked = blocked.map(|carrier| format!(", which must allow {carrier}")).unwrap_or_default();
             format!(
-                "no answer {way} {silence}, but its own probes arrive (one way); check the firewall of the other node{blocked}"
+                "no answer {way}{silence}, but its own probes arrive (one way); check the firewall of the other node{blocked}"
             )
         }
         Health::LargeLost => {
@@ -94,6 +87,19 @@ pub(crate) fn describe(world: &World, peer: &NodeId, target: &TargetReport, now:
             )
         }
     }
+}
+
+/// Describes for how long a path has been silent, given its last answer and its first unanswered probe.
+fn silence(answered: Option<Moment>, silent: Option<Moment>, now: Option<Moment>) -> String {
+    let ago = |moment| now.map(|now| now.saturating_sub(moment));
+    let text = match (answered, silent) {
+        (Some(at), _) => ago(at).map(|ago| format!(" for {} (last answer {} UTC)", seconds(ago), clock(ago))),
+        (None, Some(at)) => {
+            ago(at).map(|ago| format!(" for {} (none since the path was chosen)", seconds(ago)))
+        }
+        (None, None) => Some(" yet".into()),
+    };
+    text.unwrap_or_default()
 }
 
 pub(super) fn carrier(world: &World, peer: &NodeId, network: &NetworkName, path: Path) -> Option<Carrier> {
@@ -203,4 +209,20 @@ fn seconds(time: Duration) -> String {
 /// Milliseconds, to the microsecond.
 pub(crate) fn millis(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e6).round() / 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_left_out_of_published_messages() {
+        let (at, now) = (Some(Duration::from_secs(1)), Some(Duration::from_secs(2)));
+        assert!(silence(at, None, now).starts_with(" for 1.0 s (last answer "));
+        assert_eq!(silence(None, at, now), " for 1.0 s (none since the path was chosen)");
+        assert_eq!(
+            [silence(at, None, None), silence(None, at, None), silence(None, None, None)],
+            ["", "", " yet"]
+        );
+    }
 }

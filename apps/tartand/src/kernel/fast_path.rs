@@ -11,6 +11,7 @@ use tartan_model::IfName;
 use tracing::{info, warn};
 
 use crate::kernel::NodeKernel;
+use crate::monitor::{Context, Monitored, Samples};
 use crate::reply::error_chain;
 
 /// The longest time between two checks of the conntrack settings, and until other programs' changed rules are read.
@@ -222,5 +223,22 @@ impl LimitCheck {
             Ok(limit) => limit.map(|limit| limit.to_string()),
             Err(error) => Some(format!("cannot check other programs' rules: {}", error_chain(&error))),
         };
+    }
+}
+
+impl Monitored for FastPathSync {
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        let FastPathStatus { active, hits, misses, bytes, entries, capacity, .. } = self.status();
+        out.gauge("fast_path_active", "1 if the flow cache forwards packets", &[], active);
+        out.counter("fast_path_hits", "Packets that the flow cache forwarded", &[], hits);
+        out.counter(
+            "fast_path_misses",
+            "TCP and UDP packets of pods that the kernel forwarded instead",
+            &[],
+            misses,
+        );
+        out.counter("fast_path_bytes", "IP bytes that the flow cache forwarded", &[], bytes);
+        out.gauge("fast_path_entries", "Entries of the flow cache that are in use", &[], entries);
+        out.gauge("fast_path_capacity", "Maximum number of entries of the flow cache", &[], capacity);
     }
 }

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use tartan_dataplane::{ForeignNat, LeftoverPass, PublishedPort, leftover_passes, obstacles};
+use tartan_dataplane::{ForeignNat, LeftoverPass, PublishedPort, TakenPort, leftover_passes, obstacles};
 use tartan_decide::World;
 use tartan_kernel::KernelError;
-use tartan_model::{Cidr, Family};
+use tartan_model::{Cidr, Code, CutTraffic, Family, Names, Severity};
 
 use crate::kernel::{Freshness, NodeKernel};
+use crate::monitor::{Conditions, Context, Monitored, Report};
 
 /// How often they are read for those who ask again and again.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -23,11 +24,11 @@ const DOCKER_TABLE: &str = "docker-bridges";
 pub(super) struct ForeignRules {
     /// Each in words, with the pool whose pods it keeps from reaching each other.
     blocking: Vec<(String, Option<Cidr>)>,
-    pub(super) flowtables: Vec<String>,
-    pub(super) leftover_passes: Vec<LeftoverPass>,
+    flowtables: Vec<String>,
+    leftover_passes: Vec<LeftoverPass>,
     pub(super) nat: ForeignNat,
     /// True if the agent has enabled forwarding, and Docker's nftables backend relies on a firewall that does not exist.
-    pub(super) forwards_unfiltered: bool,
+    forwards_unfiltered: bool,
     read_at: Option<Instant>,
     /// How long the last reading of rules and routes took.
     pub(super) cost: Duration,
@@ -80,6 +81,76 @@ impl ForeignRules {
             }
         };
     }
+}
+
+impl Monitored for ForeignRules {
+    fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
+        for (rule, pool) in &self.blocking {
+            let cuts = pool.map(|pool| CutTraffic { ranges: vec![pool], ..CutTraffic::default() });
+            out.push(Report::new(Code::ForeignRuleBlocksPods, rule).cutting(cuts));
+        }
+        out.add_each(
+            Code::HostPortTaken,
+            self.nat.taken_ports.iter().map(|taken| describe_taken_port(cx.world, taken)),
+        );
+        if !out.includes(Severity::Warning) {
+            return;
+        }
+        for flowtable in self.flowtables.iter().filter(|_| cx.has_policy()) {
+            let message = format!(
+                "flowtable {flowtable} forwards established connections past network policy, so a new deny does not cut \
+                 them; remove the flowtable (firewalld: NftablesFlowtable=off)"
+            );
+            out.add(Code::FlowtableBypassesPolicy, message);
+        }
+        out.add_each(Code::LeftoverRuleNeeded, self.leftover_passes.iter().map(ToString::to_string));
+        if self.forwards_unfiltered {
+            let message = "this host forwards packets between all its interfaces: Tartan has enabled forwarding, and Docker's \
+                           nftables backend leaves the firewall to you; add a forward chain with the policy drop \
+                           (docs/guides/egress.md)";
+            out.add(Code::ForwardingUnfiltered, message);
+        }
+        let excluded =
+            cx.world.workloads.endpoints().map(|attached| &attached.endpoint).filter_map(|endpoint| {
+                Some((
+                    &endpoint.pod,
+                    endpoint.addresses.iter().find_map(|address| self.nat.excluding(*address))?,
+                ))
+            });
+        let (pods, ranges): (Vec<_>, Vec<Cidr>) = excluded.unzip();
+        if let (Some(range), pods) = (ranges.first(), Names::of(pods)) {
+            let message = format!("{}: {pods}", outside_cluster_range("these pods are", range));
+            out.push(Report::new(Code::PodsOutsideClusterCidr, message).counting(pods.count()));
+        }
+    }
+}
+
+/// Describes another program's rule that takes a host port, and how to remove it.
+pub(crate) fn describe_taken_port(
+    world: &World,
+    TakenPort { port, table, chain, target }: &TakenPort,
+) -> String {
+    let mut pods = world.workloads.endpoints().map(|attached| &attached.endpoint);
+    let pod = pods
+        .find(|it| it.addresses.contains(&port.pod))
+        .map_or(port.pod.to_string(), |it| it.pod.to_string());
+    let target = target.map_or_else(|| "elsewhere".into(), |address| format!("to {address}"));
+    let remedy = match chain.starts_with("CNI-DN-") {
+        true => format!("if the previous network left it, run: nft flush chain {table} {chain}"),
+        false => "remove that rule, or choose another port".into(),
+    };
+    format!(
+        "host port {}/{} does not reach pod {pod}: a rule in chain {chain} of table {table} sends it {target}; {remedy}",
+        port.port, port.protocol
+    )
+}
+
+/// Describes the effect on clients outside kube-proxy's range. `subject` names them, as in "the client is".
+pub(crate) fn outside_cluster_range(subject: &str, range: &Cidr) -> String {
+    format!(
+        "{subject} outside kube-proxy's clusterCIDR {range}, so servers behind Services see the node's address instead; \
+         set kube-proxy's detectLocalMode or clusterCIDR (docs/guides/moving-from-calico.md)"
+    )
 }
 
 /// Returns this node's host ports in each address family, at the address that external clients use.

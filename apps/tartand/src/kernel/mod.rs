@@ -3,6 +3,7 @@
 mod datapath;
 mod fast_path;
 mod foreign_rules;
+mod monitor;
 mod needs;
 mod node_kernel;
 mod other_routes;
@@ -22,6 +23,7 @@ use tartan_objects::network::Network;
 use tartan_reconcile::{Counters, OutOfSync, Reconciler, Sweep};
 use tracing::warn;
 
+pub(crate) use foreign_rules::{describe_taken_port, outside_cluster_range};
 pub use needs::{Freshness, Needs};
 pub use node_kernel::NodeKernel;
 pub use uplink::UplinkConfig;
@@ -476,29 +478,9 @@ impl KernelView {
         self.foreign_rules.blocking()
     }
 
-    /// Returns the firewalls that let pod traffic pass only because of the previous network's rules.
-    pub(crate) fn leftover_passes(&self) -> &[tartan_dataplane::LeftoverPass] {
-        &self.foreign_rules.leftover_passes
-    }
-
     /// Returns the findings in other programs' NAT rules.
     pub(crate) fn foreign_nat(&self) -> &tartan_dataplane::ForeignNat {
         &self.foreign_rules.nat
-    }
-
-    /// Returns true if the host forwards all packets because the agent has enabled forwarding beside Docker's nftables backend.
-    pub(crate) fn forwards_unfiltered(&self) -> bool {
-        self.foreign_rules.forwards_unfiltered
-    }
-
-    /// Returns other programs' nftables flowtables.
-    pub(crate) fn flowtables(&self) -> &[String] {
-        &self.foreign_rules.flowtables
-    }
-
-    /// Returns the routes of other programs that overlapped a pool when a user last asked.
-    pub(crate) fn covered_routes(&self) -> &[RouteMatch] {
-        &self.covered_routes
     }
 
     /// Routes and rules of others that win over ours, as they were when somebody last looked at the node.
@@ -506,23 +488,23 @@ impl KernelView {
         &self.other_routes
     }
 
-    /// Why the datapath of Open vSwitch does not do what is wanted, if so.
-    pub(crate) fn datapath_failure(&self) -> Option<&str> {
-        self.datapath.failure()
-    }
-
     /// What the guards refused, as it was last read.
     pub(crate) fn denied(&self) -> Result<&[Denied], &str> {
         self.denied.as_deref().map_err(String::as_str)
+    }
+
+    /// The connections that live, if the query needs them.
+    pub(crate) fn connections(&self) -> &[Connection] {
+        &self.connections
     }
 
     pub(crate) fn denied_by_policies(&self) -> &[(Option<Direction>, u64)] {
         &self.denied_by_policies
     }
 
-    /// The connections that live, if the query needs them.
-    pub(crate) fn connections(&self) -> &[Connection] {
-        &self.connections
+    /// Describes each object that should be removed but cannot be.
+    pub(crate) fn failed_removals(&self) -> impl Iterator<Item = String> + '_ {
+        self.rows.failed_removals()
     }
 
     pub(crate) fn counters(&self) -> &Counters {
@@ -542,11 +524,6 @@ impl KernelView {
     /// All rows that the kernel does not have as wanted, each with an owner that wants it.
     pub(crate) fn all_out_of_sync(&self) -> Vec<(&RowOwner, OutOfSync)> {
         self.rows.all_out_of_sync_of()
-    }
-
-    /// What should go and cannot, and why.
-    pub(crate) fn failed_removals(&self) -> impl Iterator<Item = String> + '_ {
-        self.rows.failed_removals()
     }
 
     /// What would be done if these rows were wanted.

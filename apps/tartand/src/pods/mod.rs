@@ -8,6 +8,7 @@ mod check;
 mod connections;
 mod del;
 mod inside;
+mod monitor;
 mod recreate;
 mod request;
 mod runtimes;
@@ -27,9 +28,9 @@ pub(crate) use recreate::open_place;
 pub use request::PodRequest;
 pub use runtimes::{DockerStatus, RuntimeReport};
 
-use crate::cluster::names;
 use crate::conntrack::Sweeper;
 use crate::kernel::{KernelSync, NodeKernel};
+use crate::monitor::pod_names;
 use crate::name_status::NameStatus;
 use crate::reply::{Reply, failure};
 use crate::state::NodeState;
@@ -186,7 +187,7 @@ impl Pods {
         });
         let lost: BTreeSet<PodName> = lost.collect();
         if !lost.is_empty() {
-            let pods = names(lost.iter());
+            let pods = pod_names(lost.iter());
             state.record_error(format!(
                 "this node has lost its records of running pods, and removes their interfaces; recreate these pods: \
                  {pods}"

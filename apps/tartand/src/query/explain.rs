@@ -6,13 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use tartan_api::explain::{Explain, Explanation, Party, Verdict};
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_api::verb::RouteRow;
+use tartan_dataplane::TakenPort;
 use tartan_decide::{RoutingState, query};
 use tartan_model::{Direction, Family, NetnsPlace, NetworkName, NodeId, Path, Protocol};
 use tartan_probe::Health;
 
 use crate::cluster::{Members, ServiceTargets};
 use crate::health::describe;
-use crate::query::leftovers::outside_cluster_range;
+use crate::kernel::{describe_taken_port, outside_cluster_range};
 use crate::query::{ClusterHealth, View};
 use crate::reply::failure;
 
@@ -92,8 +93,22 @@ impl View<'_> {
         Some(format!(
             "node {}: {}",
             world.peers.name_of(&peer),
-            describe(world, &peer, &lossy, self.prober.moment(self.now))
+            describe(world, &peer, &lossy, Some(self.prober.moment(self.now)))
         ))
+    }
+
+    /// Returns the rule of another program that takes the host port to which a connection goes.
+    fn taker_of(&self, asked: &Explain, pod: IpAddr) -> Option<String> {
+        let is_taken = |TakenPort { port, .. }: &&TakenPort| {
+            (port.protocol.number(), port.port, port.pod) == (asked.protocol.0, asked.port, pod)
+        };
+        let is_to_node = match asked.destination {
+            Party::Address(address) => address != pod,
+            Party::Node(_) => true,
+            Party::Pod(_) => false,
+        };
+        let taken = self.kernel.foreign_nat().taken_ports.iter().find(is_taken).filter(|_| is_to_node)?;
+        Some(describe_taken_port(self.state.world(), taken))
     }
 
     /// Returns the network namespace of the pod with this address, or `None` if the address is this node's own.
@@ -204,8 +219,8 @@ impl RoutingState for View<'_> {
     ) -> Option<String> {
         let target = self.prober.target(node, network, family, path);
         let target = target.filter(|target| !matches!(target.health, Health::Works | Health::Unknown))?;
-        let error = || describe(self.state.world(), node, &target, self.prober.moment(self.now));
-        Some(self.cause_of_silence(node).unwrap_or_else(error))
+        let error = || describe(self.state.world(), node, &target, Some(self.prober.moment(self.now)));
+        Some(self.reachability().cause_of_silence(node).unwrap_or_else(error))
     }
 
     fn is_dead(&self, node: &NodeId, network: &NetworkName, family: Family, path: Path) -> bool {
@@ -214,7 +229,7 @@ impl RoutingState for View<'_> {
     }
 
     fn is_routed(&self, node: &NodeId) -> bool {
-        self.is_reached_by_default_route(node)
+        self.reachability().is_reached_by_default_route(node)
     }
 
     fn missing_router(&self) -> Option<IpAddr> {

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 
 use tartan_api::verb::ConditionRow;
 use tartan_decide::{NodeFacts, query};
-use tartan_model::{CutTraffic, Family, HealthState, HealthSummary, Node, NodeCondition, NodeId};
+use tartan_model::{Code, CutTraffic, Family, HealthState, HealthSummary, Node, NodeCondition, NodeId};
 use tartan_probe::Health;
 
 use crate::cluster::Members;
-use crate::query::{Report, View};
+use crate::monitor::{Conditions, Report};
+use crate::query::View;
 
 /// The health of the cluster as this node sees it.
 pub(crate) struct ClusterHealth<'a> {
@@ -31,17 +32,15 @@ impl<'a> ClusterHealth<'a> {
         // Whoever reads the summary is alive, so for the reader this node is isolated if no peer answers.
         let all = || Members(view.state.world().peers.iter().map(|peer| peer.id).collect());
         let members = view.needs_members().then(all);
-        let mut conditions = ClusterHealth::new(view, members.as_ref()).own_conditions();
-        conditions.retain(|(report, _)| !report.is_about_store());
-        let mut conditions: Vec<NodeCondition> = conditions.into_iter().map(published).collect();
+        let reports = view.lasting_conditions(members.as_ref()).into_iter();
+        let mut conditions: Vec<NodeCondition> =
+            reports.filter(|it| it.code.is_published()).map(published).collect();
         conditions.sort_by_key(|it| (!it.is_unhealthy, it.cuts.as_ref().is_none_or(|cuts| cuts.is_probed)));
         HealthSummary { conditions, has_password: view.installation.has_password() }.truncated()
     }
 
-    /// Returns this node's conditions, each with whether it makes the node unhealthy.
-    fn own_conditions(&self) -> Vec<(Report, bool)> {
-        let reasons = self.view.reasons(self.members).into_iter().map(|report| (report, true));
-        reasons.chain(self.view.troubles().into_iter().map(|report| (report, false))).collect()
+    fn own_conditions(&self) -> Vec<NodeCondition> {
+        self.view.lasting_conditions(self.members).into_iter().map(published).collect()
     }
 
     fn is_down(&self, node: &NodeId) -> bool {
@@ -62,13 +61,11 @@ impl<'a> ClusterHealth<'a> {
 
     /// Returns the state and the conditions of a node, for `tartan nodes`.
     pub(crate) fn of_node(&self, node: &NodeId) -> (HealthState, Vec<ConditionRow>) {
-        let own = (*node == self.view.state.world().local.id()).then(|| HealthSummary {
-            conditions: self.own_conditions().into_iter().map(published).collect(),
-            has_password: false,
-        });
+        let own = (*node == self.view.state.world().local.id())
+            .then(|| HealthSummary { conditions: self.own_conditions(), has_password: false });
         if self.view.state.world().peers.get(node).is_some_and(Node::runs_flannel) {
             let row = ConditionRow {
-                code: "RunsFlannel".into(),
+                code: Code::RunsFlannel.to_string(),
                 message: "it still runs flannel".into(),
                 count: 1,
             };
@@ -104,15 +101,19 @@ impl<'a> ClusterHealth<'a> {
         }
     }
 
-    /// Returns warnings about peers that are unhealthy, that drop this node's traffic, or whose agents are down.
-    pub(super) fn warnings(&self) -> Vec<Report> {
-        let peers = || self.view.state.world().peers.iter();
+    /// Adds the conditions of peers that are unhealthy, that drop this node's traffic, or whose agents are down.
+    pub(super) fn conditions(&self, out: &mut Conditions) {
+        let world = self.view.state.world();
+        let peers = || world.peers.iter();
         let ill: Vec<NodeId> =
             peers().map(|peer| peer.id).filter(|peer| self.concern(peer).is_some()).collect();
-        let mut reports = self.view.about_peers(&ill, |peer| {
+        out.add_peers(world, &ill, |peer| {
             let condition = self.concern(peer)?;
             let state = if condition.is_unhealthy { HealthState::Unhealthy } else { HealthState::Degraded };
-            Some(Report::new("PeerUnhealthy", format!("it reports itself {state}: {}", condition.message)))
+            Some(Report::new(
+                Code::PeerUnhealthy,
+                format!("it reports itself {state}: {}", condition.message),
+            ))
         });
         // A silent peer has a warning already. One that never published its health may not run Tartan's agent at all.
         let is_absent = |peer: &&Node| {
@@ -120,8 +121,7 @@ impl<'a> ClusterHealth<'a> {
         };
         let absent: Vec<NodeId> = peers().filter(is_absent).map(|peer| peer.id).collect();
         let message = "its agent is down or cannot reach the cluster; its kernel keeps its current rules";
-        reports.extend(self.view.about_peers(&absent, |_| Some(Report::new("PeerAgentDown", message))));
-        reports
+        out.add_peers(world, &absent, |_| Some(Report::new(Code::PeerAgentDown, message)));
     }
 
     /// Returns the condition of a peer that matters most to this node.
@@ -169,7 +169,7 @@ impl<'a> ClusterHealth<'a> {
         if !nodes.contains(&self.view.state.world().local.id()) {
             return &[];
         }
-        self.own.get_or_init(|| self.own_conditions().into_iter().map(published).collect())
+        self.own.get_or_init(|| self.own_conditions())
     }
 
     fn obstacle(
@@ -219,13 +219,14 @@ impl<'a> ClusterHealth<'a> {
                     "a firewall of this node drops some pod traffic; see which: tartan status".into()
                 });
                 return firewall
-                    .or_else(|| Some(format!("node {name}: {}", self.view.full_conntrack_table()?.message)));
+                    .or_else(|| Some(format!("node {name}: {}", self.view.conntrack.usage.shortage()?)));
             }
             let Some(summary) = self.published(&node) else {
                 return Some(format!("the health of node {name} is unknown; --probe sends a real packet"));
             };
             let mut conditions = summary.conditions.iter();
-            let cause = conditions.find(|it| it.is_unhealthy || it.code == "ConntrackTableFull")?;
+            let cause =
+                conditions.find(|it| it.is_unhealthy || it.code == Code::ConntrackTableFull.as_str())?;
             Some(format!(
                 "node {name}{}: {}",
                 if cause.is_unhealthy { " is unhealthy" } else { "" },
@@ -235,37 +236,12 @@ impl<'a> ClusterHealth<'a> {
     }
 }
 
-fn published((report, is_unhealthy): (Report, bool)) -> NodeCondition {
-    let ConditionRow { code, message, count } = report.row();
-    NodeCondition { code, message: without_durations(&message), count, is_unhealthy, cuts: report.cuts }
-}
-
-/// Removes phrases such as ` for 2.1 s (last answer 12:00:00 UTC)`, which would be out of date at once.
-fn without_durations(message: &str) -> String {
-    let mut parts = message.split(" for ");
-    let mut text = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let is_duration = |(phrase, _): &(&str, &str)| {
-            phrase.starts_with(|c: char| c.is_ascii_digit())
-                && (phrase.contains("(last ") || phrase.contains("(none "))
-        };
-        match part.split_once(')').filter(is_duration) {
-            Some((_, rest)) => text += rest,
-            None => text.extend([" for ", part]),
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::without_durations;
-
-    #[test]
-    fn only_durations_are_removed() {
-        let silent = "no answer for 2m 3s (last answer 12:00:00 UTC), but; IPv6: no answer for 1.0 s (none since the path was chosen): down";
-        assert_eq!(without_durations(silent), "no answer, but; IPv6: no answer: down");
-        let other = "no route for 10.0.0.0/8 (dev eth0)";
-        assert_eq!(without_durations(other), other);
+fn published(Report { code, severity, message, count, cuts, .. }: Report) -> NodeCondition {
+    NodeCondition {
+        code: code.to_string(),
+        message,
+        count: count as u64,
+        is_unhealthy: severity.is_unhealthy(),
+        cuts,
     }
 }

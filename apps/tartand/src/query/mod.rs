@@ -1,14 +1,11 @@
 //! What the agent answers to those who only want to know.
 
 mod conditions;
-mod conntrack;
 mod containers;
 mod denied;
-mod encryption;
 mod explain;
 mod health;
-mod kubernetes;
-mod leftovers;
+mod peers;
 mod plan;
 mod proposal;
 mod status;
@@ -25,7 +22,6 @@ use tartan_model::{Endpoint, NetworkName, NodeId, NodeName, Path};
 use tartan_objects::object::ObjectKey;
 use tartan_probe::CheckResult;
 
-pub(crate) use conditions::Report;
 pub(crate) use containers::RuntimeInterface;
 pub(crate) use health::ClusterHealth;
 pub(crate) use plan::Assumption;
@@ -123,7 +119,8 @@ impl View<'_> {
         let now = self.prober.moment(self.now);
         let probed = |peer: &tartan_model::Node| {
             let probed = self.prober.probed(self.state.world(), &peer.id, now);
-            let reason = probed.reason.map(|error| self.cause_of_silence(&peer.id).unwrap_or(error));
+            let reason =
+                probed.reason.map(|error| self.reachability().cause_of_silence(&peer.id).unwrap_or(error));
             ProbeSummary { reason, ..probed }
         };
         let world = self.state.world();

@@ -5,26 +5,29 @@ use std::collections::BTreeSet;
 use tartan_api::VERSION;
 use tartan_api::verb::{PeerCount, Status, StoreStatus};
 use tartan_decide::{Scope, query};
-use tartan_model::{HealthState, Node, NodeId};
+use tartan_model::{HealthState, Node, NodeId, Severity};
 use tartan_probe::Health;
 
 use crate::cluster::Members;
-use crate::query::{ClusterHealth, Report, View};
+use crate::monitor::Report;
+use crate::query::{ClusterHealth, View};
 
 impl View<'_> {
     /// `tartan status`; without `members` the cluster's state cannot be reached.
     pub fn status(&self, members: Option<&Members>) -> Status {
-        let (reasons, mut warnings) = (self.reasons(members), self.troubles());
-        warnings.extend(ClusterHealth::new(self, members).warnings());
-        let state = match (reasons.is_empty(), warnings.is_empty()) {
-            (false, _) => HealthState::Unhealthy,
-            (true, false) => HealthState::Degraded,
-            (true, true) => HealthState::Healthy,
+        let mut all = self.collect(self.reachability(), members, Severity::Warning);
+        ClusterHealth::new(self, members).conditions(&mut all);
+        let all = all.into_sorted();
+        let state = match all.first().map(|worst| worst.severity) {
+            Some(Severity::NotReady | Severity::Unhealthy) => HealthState::Unhealthy,
+            Some(Severity::Degraded) => HealthState::Degraded,
+            Some(Severity::Warning) | None => HealthState::Healthy,
         };
-        warnings.extend(self.notices());
         let (last_error, last_error_at) = self.state.last_error().unzip();
         let world = self.state.world();
-        let conditions = reasons.iter().chain(&warnings).map(Report::row).collect();
+        let conditions = all.iter().map(Report::row).collect();
+        let (reasons, mut warnings): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|it| it.severity.is_unhealthy());
         // People need not read a cause twice.
         warnings.retain(|warning| !reasons.iter().any(|reason| reason.message.ends_with(&warning.message)));
         let messages = |reports: Vec<Report>| reports.into_iter().map(|report| report.message).collect();
@@ -90,7 +93,7 @@ impl View<'_> {
     /// Whether a path leads to a peer's pods, and all of it is in the kernel.
     fn is_reached(&self, id: &NodeId) -> bool {
         let scope = Scope::Peer(*id);
-        let is_known = self.prober.has_path(id) && self.has_route_to(id);
+        let is_known = self.prober.has_path(id) && self.reachability().has_route_to(id);
         is_known && self.state.conditions_of(&scope).is_empty() && self.is_in_sync(&scope)
     }
 }

@@ -2,6 +2,7 @@
 
 mod bgp;
 mod links;
+mod monitor;
 mod next_hops;
 mod passwords;
 mod paths;

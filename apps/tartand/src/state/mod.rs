@@ -2,6 +2,7 @@
 
 mod arrivals;
 mod journal;
+mod monitor;
 mod object;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use tartan_decide::{
     AddressInBlock, Attach, CacheInvalidation, Condition, Decision, Effects, Phase, Refused, Reservation,
     Scope, Update, World,
 };
-use tartan_model::{AttachmentKey, HostPort, InterfaceAddress};
+use tartan_model::{AttachmentKey, HostPort, InterfaceAddress, NodeId};
 use tracing::{error, warn};
 
 pub(crate) use arrivals::{Arrival, Handovers};
@@ -76,8 +77,15 @@ impl NodeState {
         &self.journal
     }
 
-    pub(crate) fn conditions(&self) -> &BTreeMap<Scope, Vec<Condition>> {
-        &self.conditions
+    /// Returns the conditions of all scopes, as they were last decided.
+    pub(crate) fn all_conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.conditions.values().flatten()
+    }
+
+    /// Returns the peers that have no path in some address family.
+    pub(crate) fn peers_without_path(&self) -> Vec<NodeId> {
+        let peer = |scope: &Scope| if let Scope::Peer(peer) = scope { Some(*peer) } else { None };
+        self.conditions.keys().filter_map(peer).collect()
     }
 
     pub(crate) fn conditions_of(&self, scope: &Scope) -> &[Condition] {

@@ -8,6 +8,7 @@ mod files;
 mod handshakes;
 mod ipsec;
 mod keeper;
+mod monitor;
 mod thread;
 mod withdrawal;
 mod worker;

@@ -218,7 +218,7 @@ impl NetworkChange<'_> {
         if let Some(conflict) = self.after.networks.conflict(new, &self.after.local) {
             let condition = Condition::Unserved { network: network.clone(), conflict };
             outages.push(outage(
-                condition.code(),
+                condition.code().as_str(),
                 format!("would cut off pods ({all}): {condition}"),
                 all.count(),
             ));

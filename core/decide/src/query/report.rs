@@ -101,7 +101,7 @@ fn report_peer(world: &World, own: Option<&Node>, peer: &Node, since: Option<Str
     let unencrypted = unencrypted.map(|reason| (Path::Sleeve, reason));
     let mut blocked: Vec<RejectedPathRow> = Vec::new();
     for (path, reason) in rejected.chain(unavailable).chain(unencrypted) {
-        let row = RejectedPathRow { path, code: reason.code().into(), reason: reason.to_string() };
+        let row = RejectedPathRow { path, code: reason.code().to_string(), reason: reason.to_string() };
         if !blocked.contains(&row) {
             blocked.push(row);
         }

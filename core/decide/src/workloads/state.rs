@@ -100,6 +100,13 @@ impl Workloads {
         self.endpoints.values()
     }
 
+    /// Returns the interfaces on this node that are complete and not being deleted.
+    pub fn in_service(&self) -> impl Iterator<Item = &Endpoint> {
+        self.endpoints()
+            .filter(|attached| attached.phase == Phase::InService)
+            .map(|attached| &attached.endpoint)
+    }
+
     pub fn endpoint(&self, key: &AttachmentKey) -> Option<&Attached> {
         self.endpoints.get(key)
     }

@@ -9,13 +9,13 @@ use tartan_api::prev::ListedRoute;
 use tartan_dataplane::{Key, Route, RouteKind, Row, Rows};
 use tartan_decide::query::{add_result, interface_differences};
 use tartan_decide::{
-    Attach, Choice, Condition, Effects, EndpointChoice, ObservedRows, Record, Refused, Scope, Update, World,
-    lower, query, rows_inside_pod,
+    Attach, Choice, Effects, EndpointChoice, ObservedRows, Record, Refused, Scope, Update, World, lower,
+    query, rows_inside_pod,
 };
 use tartan_ipam::MAX_RELEASED;
 use tartan_model::{
     Attachment, AttachmentKey, Bandwidth, Family, HostPort, Mac, Mtu, NetnsPlace, NodeId, Path, Port,
-    Protocol, RateLimit, SleeveEnd, Uplink,
+    Protocol, RateLimit, Severity, SleeveEnd, Uplink,
 };
 use tartan_objects::core_v1::{NamedPort, PodObject};
 use tartan_objects::network::Network;
@@ -376,7 +376,8 @@ fn network_change_reports_pods_with_outdated_settings() {
     let codes = |world: &World| {
         let conditions = world.decide(&Scope::Network("blue".parse().unwrap())).conditions;
         let pod_codes = ["AttachmentChanged", "MixedAttachments", "PodsOutsidePools"];
-        let codes = conditions.iter().filter(|it| !it.is_unfinished()).map(Condition::code);
+        let codes =
+            conditions.iter().filter(|it| it.severity() != Severity::NotReady).map(|it| it.code().as_str());
         codes.filter(|code| pod_codes.contains(code)).collect::<Vec<_>>()
     };
     world.apply(Update::Attach(attach(&key("a", "eth0"), "blue", &[]))).unwrap();

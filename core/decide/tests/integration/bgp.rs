@@ -292,7 +292,7 @@ fn warnings(number: u8, objects: &[String], has_routes: bool) -> Vec<(&'static s
         condition_messages(&world)
     );
     let warnings = query::bgp_warnings(&world, |_| has_routes);
-    warnings.iter().map(|it| (it.code(), it.count(), it.to_string())).collect()
+    warnings.iter().map(|it| (it.code().as_str(), it.count(), it.to_string())).collect()
 }
 
 /// Returns the number of other nodes for which a BGP session is reported as missing.
@@ -356,7 +356,7 @@ fn warns_if_filter_covers_only_one_address_of_router() {
     };
     let warnings = |number: u8, objects: &[String]| -> Vec<String> {
         let conditions = query::bypassed_filters(&world(number, objects), router.iter());
-        conditions.iter().map(|it| format!("{} {it}", it.code())).collect()
+        conditions.iter().map(|it| format!("{} {it}", it.code().as_str())).collect()
     };
     let filtered = "nodeSelector: rack == 'r1', filters: [pods]";
     let mut objects = vec![peer("v4", "192.0.2.1", filtered), peer("v6", "2001:db8::1", "filters: []")];

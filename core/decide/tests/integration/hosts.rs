@@ -8,7 +8,7 @@ use tartan_api::explain::{Explain, Explanation, Verdict};
 use tartan_dataplane::Row;
 use tartan_dataplane::policy::{Direction, FailsafeRule, PolicyRow, Stage};
 use tartan_decide::{Choice, Scope, Update, World, lower, query};
-use tartan_model::{IfName, ProtocolNumber};
+use tartan_model::{IfName, ProtocolNumber, Severity};
 use tartan_objects::object::{Object, parse};
 
 use crate::generators::{THIS, block, id, name, node, sample_network, uplink, world};
@@ -64,7 +64,7 @@ fn failsafe_rules(world: &World) -> Vec<String> {
 }
 
 fn codes(world: &World) -> Vec<&'static str> {
-    world.decide(&Scope::Node).conditions.iter().map(|condition| condition.code()).collect()
+    world.decide(&Scope::Node).conditions.iter().map(|condition| condition.code().as_str()).collect()
 }
 
 fn link(name: &str) -> Option<IfName> {
@@ -189,7 +189,12 @@ fn conditions_report_ineffective_objects() {
     let codes_now = codes(&world);
     assert!(expected.iter().all(|code| codes_now.contains(code)), "{codes_now:?}");
     let conditions = world.decide(&Scope::Node).conditions;
-    assert!(conditions.iter().filter(|it| expected.contains(&it.code())).all(|it| !it.is_unfinished()));
+    assert!(
+        conditions
+            .iter()
+            .filter(|it| expected.contains(&it.code().as_str()))
+            .all(|it| it.severity() != Severity::NotReady)
+    );
     apply_batch(
         &mut world,
         [

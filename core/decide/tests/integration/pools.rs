@@ -202,7 +202,7 @@ fn node_gets_blocks_only_from_eligible_pools() {
         let refused = add(&mut world, "a").unwrap_err();
         assert!(matches!(refused, Refused::NoPodPool { .. }), "{refused}");
         let conditions = world.decide(&Scope::Network(default())).conditions;
-        assert!(conditions.iter().any(|note| note.code() == "PoolExhausted"), "{conditions:?}");
+        assert!(conditions.iter().any(|note| note.code().as_str() == "PoolExhausted"), "{conditions:?}");
         apply_pool(&mut world, "second", "cidr: 10.8.0.0/16");
         assert_eq!(add(&mut world, "a").unwrap(), "10.8.0.2");
     }
@@ -217,7 +217,10 @@ fn node_without_a_block_in_the_new_pool_is_not_merely_full() {
     let mut world = world();
     let is_only_full = |world: &World| {
         let conditions = world.decide(&Scope::Network(default())).conditions;
-        query::is_only_full(world, conditions.iter().find(|it| it.code() == "PoolExhausted").unwrap())
+        query::is_only_full(
+            world,
+            conditions.iter().find(|it| it.code().as_str() == "PoolExhausted").unwrap(),
+        )
     };
     apply_pool(&mut world, "old", "cidr: 10.7.0.0/28, blockSize: 28");
     (0..13).for_each(|number| drop(add(&mut world, &format!("p{number}")).unwrap()));
@@ -401,7 +404,7 @@ fn disable_bgp_export_hides_pool_from_external_routers() {
 fn warns_about_namespaces_without_ip_pool() {
     let mut world = world();
     let codes = |world: &World| -> Vec<&str> {
-        query::bgp_warnings(world, |_| true).iter().map(|warning| warning.code()).collect()
+        query::bgp_warnings(world, |_| true).iter().map(|warning| warning.code().as_str()).collect()
     };
     assert_eq!(codes(&world), [""; 0]);
     apply_pool(&mut world, "a", "cidr: 10.7.0.0/16, namespaceSelector: team == 'a'");

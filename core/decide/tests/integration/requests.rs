@@ -11,7 +11,9 @@ use tartan_decide::{
     AnswerLifetime, Attach, CacheInvalidation, NormalizedRequest, ProxyAnswer, ProxyQuestion, ProxyRequest,
     RefusedRequest, Scope, Update, World, query,
 };
-use tartan_model::{AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, PodName, ProtocolNumber, Uplink};
+use tartan_model::{
+    AttachmentKey, Bandwidth, Mac, NetnsPlace, NodeId, PodName, ProtocolNumber, Severity, Uplink,
+};
 use tartan_objects::call::HttpRequest;
 use tartan_objects::core_v1::PodObject;
 use tartan_objects::object::{Object, PolicyObjectKind, parse};
@@ -371,7 +373,10 @@ fn explain_reports_pass_rule() {
 fn conditions_report_unenforceable_request_rules() {
     let codes = |world: &World| -> Vec<&str> {
         let conditions = world.decide(&Scope::Node).conditions.into_iter();
-        conditions.filter(|condition| !condition.is_unfinished()).map(|condition| condition.code()).collect()
+        conditions
+            .filter(|condition| condition.severity() != Severity::NotReady)
+            .map(|condition| condition.code().as_str())
+            .collect()
     };
     assert!(codes(&shop("policy: true")).contains(&"HttpRulesWithoutEffect"));
     assert!(codes(&shop(MESH)).contains(&"NobodyAsks"));

@@ -289,7 +289,7 @@ fn remote_pod_cannot_take_local_address_and_conflict_is_reported() {
     let at = "neighbor 10.32.1.7 lladdr 02:00:00:00:00:05 dev tartan0";
     assert_eq!(rows(&world, &["neighbor 10.32.1.7"]), [at]);
     let conditions = world.decide(&Scope::Endpoint(key("web"))).conditions;
-    let conditions: Vec<_> = conditions.iter().map(|it| (it.code(), it.to_string())).collect();
+    let conditions: Vec<_> = conditions.iter().map(|it| (it.code().as_str(), it.to_string())).collect();
     let text = "10.32.1.7 is used by default/web on n1 and default/db on n2; delete one of the pods";
     assert_eq!(conditions, [("AddressInUseTwice", text.to_owned())]);
     // A published endpoint cannot take over the gateway's IP or MAC address either.

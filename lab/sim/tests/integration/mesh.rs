@@ -188,7 +188,7 @@ fn no_address_is_given_twice_among_nodes_that_nobody_forgot() {
 
 /// The codes of what a node tells people.
 pub(crate) fn codes(mesh: &MeshSimulation, node: usize) -> Vec<&'static str> {
-    mesh.nodes[node].mesh().notes().iter().map(|note| note.code).collect()
+    mesh.nodes[node].mesh().notes().iter().map(|note| note.code.as_str()).collect()
 }
 
 /// The value of a record at a node.

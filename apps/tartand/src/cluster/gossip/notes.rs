@@ -6,6 +6,7 @@ use std::path::Path;
 
 use tartan_api::rpc::{Failure, FailureCode};
 use tartan_gossip::{Mesh, Moment, Note};
+use tartan_model::Code;
 
 use crate::cluster::gossip::hello::{Strange, Welcome};
 use crate::cluster::gossip::joining::{Joiner, Refusal};
@@ -25,15 +26,11 @@ pub(super) fn all(
     if passwords.known().is_none() {
         let failure = passwords.failure().filter(|_| password_file.exists());
         let message = no_password(password_file, failure);
-        notes.push(Note { code: "NoPassword", message, is_unfinished: true });
+        notes.push(Note { code: Code::NoPassword, message });
     } else if mesh.is_none() {
-        notes.push(Note { code: "JoinWaits", message: joiner.obstacle(now), is_unfinished: true });
+        notes.push(Note { code: Code::JoinWaits, message: joiner.obstacle(now) });
     }
-    notes.extend(passwords.exposure().map(|message| Note {
-        code: "PasswordExposed",
-        message,
-        is_unfinished: false,
-    }));
+    notes.extend(passwords.exposure().map(|message| Note { code: Code::PasswordExposed, message }));
     // One node of another mesh stands for all.
     let mut known = BTreeSet::new();
     let mut is_first = |meeting: &Result<&Welcome, Strange>| known.insert(meeting.map(|it| it.charter.id));
@@ -66,15 +63,18 @@ fn note(
         Ok(welcome) if welcome.charter.id == own.charter().id => return None,
         Ok(welcome) => {
             let words = refusal.map_or_else(|| two_meshes(own, from, welcome), |refusal| refusal.to_string());
-            ("MeshMismatch", words)
+            (Code::MeshMismatch, words)
         }
         Err(Strange::Version(version)) => {
             let advice = "it is incompatible with this node: upgrade the older agent";
-            ("MeshVersion", format!("the agent at {from} uses gossip protocol version {version}; {advice}"))
+            (
+                Code::MeshVersion,
+                format!("the agent at {from} uses gossip protocol version {version}; {advice}"),
+            )
         }
         Err(Strange::Malformed) => return None,
     };
-    Some(Note { code, message, is_unfinished: false })
+    Some(Note { code, message })
 }
 
 fn two_meshes(own: &Mesh, from: SocketAddr, welcome: &Welcome) -> String {

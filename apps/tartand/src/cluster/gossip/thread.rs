@@ -12,6 +12,7 @@ use tartan_gossip::{Charter, Input, Mesh, MeshId, Moment, Own, Sealer, Start, St
 use tartan_handshake::{FIRST_BYTE, Identity, PasswordFile, PasswordKeys};
 use tartan_io_gossip::Sockets;
 use tartan_kernel::trim_heap;
+use tartan_model::Code;
 use tartan_threads::inbox::{Commands, Inbox};
 use tracing::{error, info, warn};
 
@@ -495,8 +496,9 @@ impl Worker {
         let notes = notes::all(mesh, &self.passwords, &self.setup.password_file, &self.joiner, now);
         if self.notes.as_ref() != Some(&notes) {
             let is_new = |note: &&ClusterNote| !self.notes.iter().flatten().any(|known| known == *note);
-            let losses =
-                notes.iter().filter(|note| matches!(note.code, "ObjectsRemoved" | "ObjectOverwritten"));
+            let losses = notes
+                .iter()
+                .filter(|note| matches!(note.code, Code::ObjectsRemoved | Code::ObjectOverwritten));
             losses.filter(is_new).for_each(|note| warn!("{}", note.message));
             self.notes = Some(notes.clone());
             self.events.put(ClusterEvent::Notes(notes));

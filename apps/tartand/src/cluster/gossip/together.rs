@@ -13,7 +13,7 @@ use tartan_api::rpc::FailureCode;
 use tartan_api::verb::Action;
 use tartan_decide::{Claim, Update};
 use tartan_io_gossip::Sockets;
-use tartan_model::{Cidr, NodeId};
+use tartan_model::{Cidr, Code, NodeId};
 use tartan_objects::object::{Object, ObjectKind, parse};
 use tempfile::TempDir;
 
@@ -192,7 +192,7 @@ fn a_node_with_another_password_is_told_so() {
     let n2 = Node::start(2, &folders[1], "other", &[&n1]);
     n2.wait("why it is in no mesh", |event| match event {
         ClusterEvent::Notes(notes) => {
-            let mut unfinished = notes.iter().filter(|note| note.is_unfinished && note.code == "JoinWaits");
+            let mut unfinished = notes.iter().filter(|note| note.code == Code::JoinWaits);
             unfinished.any(|note| note.message.contains("wrong password")).then_some(())
         }
         _ => None,
@@ -253,7 +253,9 @@ fn two_meshes_with_several_nodes_refuse_each_other_until_a_person_gives_one_up()
     assert!(refused.message.contains("tartan join --leave-mine"), "{}", refused.message);
     for node in [&n1, &n3] {
         node.wait("that there is another mesh", |event| match event {
-            ClusterEvent::Notes(notes) => notes.iter().any(|note| note.code == "MeshMismatch").then_some(()),
+            ClusterEvent::Notes(notes) => {
+                notes.iter().any(|note| note.code == Code::MeshMismatch).then_some(())
+            }
             _ => None,
         });
     }

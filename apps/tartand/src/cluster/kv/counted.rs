@@ -8,7 +8,7 @@ use tartan_store::{
     Change, Durability, Entry, Expect, Holder, Lease, Listing, Revision, Store, StoreError, Watch,
 };
 
-use crate::metrics::{Metrics, StoreLabels};
+use crate::metrics::Metrics;
 
 /// A store, and where its operations are counted.
 pub(super) struct Counted<S> {
@@ -31,7 +31,7 @@ impl<S> Counted<S> {
 fn count<T>(metrics: &Metrics, operation: &'static str, outcome: &Result<T, StoreError>) {
     let is_failure = matches!(outcome, Err(StoreError::Unavailable { .. } | StoreError::Refused { .. }));
     let outcome = if is_failure { "error" } else { "ok" };
-    metrics.store_operations.get_or_create(&StoreLabels { operation, outcome }).inc();
+    metrics.store_operations.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();
 }
 
 fn see(metrics: &Metrics, revision: Revision) {

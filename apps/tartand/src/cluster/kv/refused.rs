@@ -1,6 +1,7 @@
 //! Writes that the store refuses while it takes others.
 
 use std::time::{Duration, Instant};
+use tartan_model::Code;
 
 use crate::cluster::ClusterNote;
 use crate::cluster::kv::writer::{Write, replaces};
@@ -46,7 +47,7 @@ impl RefusedWrites {
             return None;
         }
         self.reported.clone_from(&message);
-        let note = |message| ClusterNote { code: "WriteRefused", message, is_unfinished: true };
+        let note = |message| ClusterNote { code: Code::WriteRefused, message };
         Some(message.map(note).into_iter().collect())
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tartan_model::Code;
 use tartan_objects::apiserver::KubeMeta;
 use tartan_store_kube::{KubeClient, KubeError};
 use tracing::{info, warn};
@@ -230,11 +231,10 @@ impl Assigner {
             return;
         }
         let note = |reason: &String| ClusterNote {
-            code: "LoadBalancerFailed",
+            code: Code::LoadBalancerFailed,
             message: format!(
                 "cannot assign addresses to LoadBalancer Services: {reason}; if permissions are missing, apply the current manifest"
             ),
-            is_unfinished: false,
         };
         let notes: Vec<ClusterNote> = failure.iter().map(note).collect();
         notes.iter().for_each(|note| warn!("{}", note.message));

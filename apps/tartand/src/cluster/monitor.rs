@@ -1,0 +1,204 @@
+//! The conditions of the store and of its objects, and the metrics of a mesh.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tartan_api::mesh::MeshMemberState;
+use tartan_decide::{World, query};
+use tartan_model::{Code, PodName, Severity};
+use tartan_objects::network::Settings;
+
+use crate::cluster::{Admission, ClusterSync, MeshCounters, MeshDrops, Refusal};
+use crate::monitor::{Conditions, Context, Monitored, Report, Samples, pod_names};
+
+/// Maximum time until the kubelet reports that its runtime has found a new network configuration.
+const RUNTIME_DELAY: Duration = Duration::from_secs(20);
+/// The network that the manifest configures.
+const NETWORK: &str = "default";
+
+impl Monitored for ClusterSync {
+    fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
+        store_conditions(self, cx, out);
+        self.notes.iter().for_each(|note| out.add(note.code, &note.message));
+        out.add_each(Code::StoreLostEntries, self.remembered().map(|(message, _)| message));
+        if out.includes(Severity::Unhealthy) {
+            out.extend(runtime_without_network(self, cx));
+            refused_objects(&self.admission, out);
+        }
+        if !out.includes(Severity::Warning) {
+            return;
+        }
+        for reason in &self.findings.unused_objects {
+            out.add(
+                Code::UnusedObjectNotUnderstood,
+                format!("{reason}; it has no effect, as no network uses BGP"),
+            );
+        }
+        if let Some(name) = &self.findings.unavailable_api {
+            let message = format!(
+                "Calico's API server is down, so its objects are read from crd.projectcalico.org; if it was removed: \
+                 kubectl delete apiservice {name}"
+            );
+            out.add(Code::CalicoApiUnavailable, message);
+        }
+        out.extend(unapplied_settings(&self.admission).into_iter().chain(omitted_settings(&self.admission)));
+        kubernetes_warnings(cx.world, out);
+    }
+
+    fn metrics(&self, _: &Context<'_>, out: &mut Samples) {
+        let Some(mesh) = self.mesh() else { return };
+        let members = mesh.status().map(|status| status.members).unwrap_or_default();
+        for state in MeshMemberState::ALL {
+            let count = members.iter().filter(|member| member.state == state).count();
+            out.gauge("mesh_members", "Mesh nodes by agent state", &[("state", &state.as_str())], count);
+        }
+        let MeshCounters { sent, received, dropped: MeshDrops { sealed, malformed, limit, flood } } =
+            mesh.counters();
+        for (direction, (messages, bytes)) in [("sent", sent), ("received", received)] {
+            out.counter("mesh_messages", "Gossip messages", &[("direction", &direction)], messages);
+            out.counter("mesh_bytes", "Bytes of gossip traffic", &[("direction", &direction)], bytes);
+        }
+        for (reason, count) in
+            [("sealed", sealed), ("malformed", malformed), ("limit", limit), ("flood", flood)]
+        {
+            out.counter(
+                "mesh_dropped",
+                "Dropped gossip messages and connections",
+                &[("reason", &reason)],
+                count,
+            );
+        }
+    }
+}
+
+fn store_conditions(cluster: &ClusterSync, cx: &Context<'_>, out: &mut Conditions) {
+    let is_mesh = cluster.kind() == "gossip";
+    if let Err(error) = cluster.connection() {
+        // In a mesh this means that the disk is full, and the node enforces objects from memory.
+        out.push(Report {
+            is_applied: is_mesh,
+            ..Report::new(Code::StoreUnavailable, format!("the store: {error}"))
+        });
+    }
+    let (fix_object, create_network) = match cx.is_in_kubernetes {
+        true => (
+            "correct it, or delete it",
+            "create it from the manifest: kubectl --namespace tartan-system exec daemonset/tartan --container=tartand \
+             -- tartan create-network --again /etc/tartan/network.yaml",
+        ),
+        false => (
+            "run the release that wrote the entry, or apply the object again",
+            "create one: tartan init, or tartan apply -f FILE",
+        ),
+    };
+    out.add_each(
+        Code::ObjectNotUnderstood,
+        cluster.unreadable.iter().map(|reason| format!("{reason}; {fix_object}")),
+    );
+    if !cx.world.local.in_sync() {
+        // A mesh sends long messages by TCP, and everything else by UDP.
+        let advice = if is_mesh {
+            "; if this persists, allow TCP as well as UDP on the mesh port between the nodes"
+        } else {
+            ""
+        };
+        out.add(Code::NotSynced, format!("the initial sync with the store is not complete yet{advice}"));
+    } else if cx.world.networks.iter().next().is_none() {
+        out.add(Code::NoNetwork, format!("there is no network; {create_network}"));
+    }
+}
+
+fn refused_objects(admission: &Admission, out: &mut Conditions) {
+    for (name, refusal, has_earlier) in admission.refused() {
+        let effect = if has_earlier { "the last accepted version stays in effect" } else { "it is not used" };
+        let message = format!(
+            "ClusterNetwork {name} is not accepted, so {effect}: {}; correct it: kubectl edit clusternetwork {name}",
+            refusal.reason()
+        );
+        out.push(match refusal {
+            Refusal::NotUnderstood(_) => {
+                Report::new(Code::ObjectNotUnderstood, message).at(Severity::Unhealthy)
+            }
+            Refusal::Conflict(_) => Report::new(Code::ObjectNotAccepted, message),
+            Refusal::Held(reason) => {
+                Report::new(Code::ChangeHeld, format!("ClusterNetwork {name} is held, because {reason}"))
+            }
+        });
+    }
+    for (name, conflict) in admission.refused_pools() {
+        out.add(Code::ObjectNotAccepted, format!("IPPool {name} is not accepted: {conflict}"));
+    }
+}
+
+/// Reports that the runtime has no network although Tartan's configuration is written. At first that is only a warning,
+/// because the kubelet may not have noticed the file yet.
+fn runtime_without_network(cluster: &ClusterSync, cx: &Context<'_>) -> Option<Report> {
+    let ((error, since), installation) = (cluster.runtime_error.as_ref()?, cluster.admission.installation());
+    let age = installation.config_age()?.min(cx.now.saturating_duration_since(*since));
+    let directories = installation.directories().map(|path| path.display().to_string());
+    let message = format!(
+        "the container runtime has found no network ({error}); if this persists, it does not look in {}: set \
+         cniConfDir and cniBinDir to its directories",
+        directories.collect::<Vec<_>>().join(" and ")
+    );
+    let severity = if age >= RUNTIME_DELAY { Severity::Unhealthy } else { Severity::Warning };
+    Some(Report::new(Code::RuntimeWithoutNetwork, message).at(severity))
+}
+
+/// Reports settings of the manifest that the network in force does not have.
+fn unapplied_settings(admission: &Admission) -> Option<Report> {
+    // A version that is not accepted has a condition of its own.
+    let in_force = admission.in_force(NETWORK).filter(|_| admission.refused().next().is_none())?;
+    let missing = admission.installation().settings().missing_in(in_force);
+    let message = format!(
+        "settings of the manifest or chart are not in effect: {}; if the network's values are correct, copy them \
+         to the manifest or chart; otherwise restore the manifest's values: kubectl patch clusternetwork \
+         {NETWORK} --type=merge --patch '{{\"spec\":{}}}'",
+        missing.keys(),
+        missing.to_spec()
+    );
+    Some(Report::new(Code::ManifestNotApplied, message).counting(missing.0.len()))
+}
+
+/// Reports values that an earlier manifest has set, and that stay although the current one omits their keys.
+fn omitted_settings(admission: &Admission) -> Option<Report> {
+    let current = Settings::of(&serde_json::to_value(admission.in_force(NETWORK)?).ok()?).0;
+    let mut kept = admission.omitted(NETWORK)?.clone();
+    kept.0.retain(|key, value| current.get(key) == Some(value));
+    let reset = Settings(kept.0.keys().map(|key| (key.clone(), Value::Null)).collect());
+    let message = format!(
+        "the manifest or chart omits {}, and the network keeps the earlier values {}; add them there, or reset them: \
+         kubectl patch clusternetwork {NETWORK} --type=merge --patch '{{\"spec\":{}}}'",
+        kept.keys(),
+        kept.to_spec(),
+        reset.to_spec()
+    );
+    Some(Report::new(Code::ManifestOmitsSettings, message).counting(kept.0.len()))
+}
+
+/// Compares the network with what Kubernetes knows about this node and its pods.
+fn kubernetes_warnings(world: &World, out: &mut Conditions) {
+    for range in query::pod_cidrs_without_pool(world) {
+        let message = format!(
+            "pods get no {} address, although the cluster assigns this node {range} (podCIDRs); add the range of \
+             the whole cluster to `pools`: kubectl edit clusternetwork {NETWORK}",
+            range.family()
+        );
+        out.add(Code::FamilyWithoutPool, message);
+    }
+    let pods: Vec<&PodName> = query::pods_without_interface(world).collect();
+    let message = format!(
+        "pods run without Tartan's network, because it was removed while they ran or was installed after they \
+         started: {}; replace them: kubectl delete pod --namespace NAMESPACE POD",
+        pod_names(pods.iter().copied())
+    );
+    out.push(Report::new(Code::PodWithoutInterface, message).counting(pods.len()));
+    for (given, pool) in query::unused_pod_cidrs(world) {
+        let message = format!(
+            "pods get addresses from {pool}, but the cluster assigns this node {given} (podCIDRs): kube-proxy may \
+             hide the client address of Service traffic, so that policies deny it; set `pools` to the range of \
+             the whole cluster: kubectl edit clusternetwork {NETWORK}"
+        );
+        out.add(Code::PoolOutsidePodCidrs, message);
+    }
+}

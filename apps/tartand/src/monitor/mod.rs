@@ -1,0 +1,53 @@
+//! The interface by which a component reports its conditions and metrics.
+
+mod conditions;
+mod samples;
+
+use std::time::Instant;
+
+use tartan_decide::World;
+use tartan_model::PodName;
+
+pub(crate) use conditions::{Conditions, MAX_NAMED_PEERS, Report};
+pub(crate) use samples::Samples;
+
+/// A component that appears in `tartan status`, `/readyz` or `/metrics`. `View::components` lists all of them.
+pub(crate) trait Monitored {
+    /// Adds the component's current problems and warnings. This runs often, so costly checks first ask
+    /// [`Conditions::includes`].
+    fn conditions(&self, _: &Context<'_>, _: &mut Conditions) {}
+
+    /// Adds the component's metrics. This runs once per scrape.
+    fn metrics(&self, _: &Context<'_>, _: &mut Samples) {}
+}
+
+/// The state that every component may read while it reports.
+pub(crate) struct Context<'a> {
+    pub(crate) world: &'a World,
+    pub(crate) now: Instant,
+    /// True if advice should name the manifest and `kubectl`, instead of `tartand.toml` and `tartan apply`.
+    pub(crate) is_in_kubernetes: bool,
+}
+
+impl Context<'_> {
+    /// Returns how a user names the uplink, up to the value.
+    pub(crate) fn interface_setting(&self) -> &'static str {
+        if self.is_in_kubernetes { "tartan manifest --set interface=" } else { "interface = " }
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        self.world.peers.iter().next().is_some()
+    }
+
+    pub(crate) fn has_policy(&self) -> bool {
+        self.world.networks.iter().any(|network| network.policy)
+    }
+}
+
+/// Lists the first ten pods, and counts the rest.
+pub(crate) fn pod_names<'a>(pods: impl ExactSizeIterator<Item = &'a PodName>) -> String {
+    const MAX_NAMES: usize = 10;
+    let more =
+        pods.len().checked_sub(MAX_NAMES).filter(|more| *more > 0).map(|more| format!("and {more} more"));
+    pods.take(MAX_NAMES).map(ToString::to_string).chain(more).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,89 @@
+//! The warnings about Docker and podman.
+
+use tartan_decide::{World, query};
+use tartan_model::{Code, PodName, Runtime, Severity};
+
+use crate::monitor::{Conditions, Context, Monitored, Report, pod_names};
+use crate::pods::Pods;
+
+/// Maximum number of stopped containers that a warning names.
+const MAX_NAMED: usize = 20;
+
+impl Monitored for Pods {
+    fn conditions(&self, cx: &Context<'_>, out: &mut Conditions) {
+        if !out.includes(Severity::Warning) {
+            return;
+        }
+        let (runtimes, docker) = (self.runtimes(), &self.runtimes().docker);
+        out.add_each(Code::DockerUnreachable, &docker.failure);
+        out.add_each(Code::DockerNetworkDiffers, &docker.network);
+        out.add_each(Code::DockerNetworksNotIsolated, &docker.shared_subnets);
+        out.add_each(Code::PublishedPortInUse, &runtimes.port_conflicts);
+        out.extend(stayed_down(&docker.stayed_down));
+        if let Some(message) = &runtimes.podman {
+            let count = awaiting_labels(cx.world, Runtime::Podman).len();
+            out.push(Report::new(Code::ContainerLabelsUnknown, message).counting(count));
+        }
+        if docker.failure.is_some() {
+            let pods = awaiting_labels(cx.world, Runtime::Docker);
+            let (count, pods) = (pods.len(), pod_names(pods.into_iter()));
+            let message =
+                format!("cannot get the labels of {pods} from Docker; policy blocks their traffic meanwhile");
+            out.push(Report::new(Code::ContainerLabelsUnknown, message).counting(count));
+        }
+        if let Some(remedy) = docker.dns_remedy.as_ref().filter(|_| cx.has_peers()) {
+            let message = format!(
+                "Docker does not use Tartan's name server, so its containers cannot resolve the names of containers on \
+                 other hosts; {remedy}"
+            );
+            out.add(Code::DockerDnsNotSet, message);
+        }
+    }
+}
+
+/// Returns the containers whose traffic policy blocks until their runtime reports their labels.
+fn awaiting_labels(world: &World, runtime: Runtime) -> Vec<&PodName> {
+    let endpoints = world
+        .workloads
+        .in_service()
+        .filter(|it| it.container.as_ref().is_some_and(|it| it.runtime == runtime));
+    endpoints.filter(|endpoint| query::awaits_labels(world, endpoint)).map(|endpoint| &endpoint.pod).collect()
+}
+
+fn stayed_down(containers: &[String]) -> Option<Report> {
+    let named = containers.get(..MAX_NAMED).unwrap_or(containers);
+    let more = match containers.len() - named.len() {
+        0 => String::new(),
+        more => format!(" (and {more} more: docker ps -a)"),
+    };
+    let message = format!(
+        "Docker could not start {}{more}, which can happen while this agent is down; to start them or see the error: \
+         docker start {}",
+        named.join(", "),
+        named.join(" ")
+    );
+    let count = containers.len();
+    (count > 0).then_some(Report::new(Code::ContainersStayedDown, message).counting(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_that_stayed_down_are_named_with_the_command_that_helps() {
+        let message = |count: usize| {
+            let names: Vec<String> = (0..count).map(|number| format!("c{number}")).collect();
+            stayed_down(&names).map(|report| report.message)
+        };
+        assert_eq!(message(0), None);
+        assert_eq!(
+            message(2).as_deref(),
+            Some(
+                "Docker could not start c0, c1, which can happen while this agent is down; \
+                to start them or see the error: docker start c0 c1"
+            )
+        );
+        assert!(message(25).unwrap().contains("c19 (and 5 more: docker ps -a), which"));
+    }
+}

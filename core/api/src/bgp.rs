@@ -1,4 +1,4 @@
-//! The JSON of `tartan bgp`.
+//! The JSON output of `tartan bgp`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,49 +8,48 @@ use tartan_model::Cidr;
 /// A row of `tartan bgp peers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BgpPeerRow {
-    /// The node's name, or the router's address.
+    /// The peer's node name, or its address if the peer is an external router.
     pub name: String,
-    /// The address that the session is with.
+    /// The remote address of the BGP session.
     pub address: IpAddr,
-    /// The number of its autonomous system.
+    /// The peer's autonomous system number.
     #[serde(rename = "as")]
     pub asn: u32,
-    /// How far the session is, by its name in RFC 4271; `Established` where routes are exchanged.
+    /// The session state, as named in RFC 4271. Routes are exchanged in the state `Established`.
     pub state: String,
-    /// The state of its BFD session, by its name in RFC 5880; None if BFD does not watch it.
+    /// The state of the peer's BFD session, as named in RFC 5880. `None` if BFD is not used for the peer.
     pub bfd: Option<String>,
-    /// How many prefixes it announces.
+    /// The number of prefixes received from the peer.
     pub received: usize,
-    /// How many of them are used.
+    /// The number of received prefixes that are in use.
     pub accepted: usize,
-    /// How many of them are discarded as loops or as malformed.
+    /// The number of received prefixes that were discarded because they loop or are malformed.
     #[serde(default)]
     pub discarded: usize,
-    /// How many prefixes were announced to it.
+    /// The number of prefixes advertised to the peer.
     pub advertised: usize,
-    /// Since when the session is established.
+    /// The time at which the session was established.
     pub since: Option<String>,
-    /// Its BGP identifier, while the session is established. Addresses of one AS with the same one are one router.
+    /// The peer's BGP identifier, while the session is established. Peers with the same AS and identifier are the same
+    /// router.
     pub router_id: Option<Ipv4Addr>,
-    /// Why the session ended last, or does not come up.
+    /// The reason why the session last ended, or why it cannot be established.
     pub last_error: Option<String>,
 }
 
 /// A row of `tartan bgp routes`: a path that a peer announces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BgpRouteRow {
-    /// The destination.
     pub prefix: Cidr,
-    /// The routers that packets go to.
     pub next_hops: Vec<IpAddr>,
-    /// The peer, by the name that it has in `tartan bgp peers`.
+    /// The peer's name, as shown by `tartan bgp peers`.
     pub peer: String,
-    /// The autonomous systems that the path passes, the nearest first.
+    /// The autonomous systems that the path traverses, nearest first.
     pub as_path: Vec<u32>,
-    /// Its communities: `65000:1`, and large ones as `65000:1:2`.
+    /// The path's communities, formatted as `65000:1`, or as `65000:1:2` for large communities.
     pub communities: Vec<String>,
-    /// Whether this node uses it. Several paths to one prefix may be in use.
+    /// True if this node uses the path. Several paths to one prefix may be in use.
     pub best: bool,
-    /// Why this node does not use it.
+    /// The reason why this node does not use the path.
     pub reason: Option<String>,
 }

@@ -1,7 +1,7 @@
-//! What runtimes hand over for the capabilities `portMappings` and `bandwidth`
+//! The arguments that container runtimes pass for the CNI capabilities `portMappings` and `bandwidth`
 //! (https://www.cni.dev/docs/conventions/).
 //!
-//! Go's programs read keys in any case, and some write them with a capital.
+//! Go's JSON parser ignores the case of keys, and some runtimes capitalize them, so both spellings are accepted.
 
 use std::net::IpAddr;
 
@@ -9,78 +9,69 @@ use serde::Deserialize;
 use tartan_model::{Bandwidth, HostPort, MAX_HOST_PORTS, Port, Protocol, RateLimit};
 use thiserror::Error;
 
-/// A port of the node that leads to the container.
+/// A host port that is forwarded to the container.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortMapping {
-    /// The node's port.
     #[serde(alias = "HostPort")]
     pub host_port: i64,
-    /// The container's port.
     #[serde(alias = "ContainerPort")]
     pub container_port: i64,
-    /// The protocol in any case; TCP if it is empty.
+    /// The protocol name, case-insensitive. Empty means TCP.
     #[serde(default, alias = "Protocol")]
     pub protocol: String,
-    /// The node's address; all of them if it is empty.
+    /// The host address to publish on. Empty means all addresses.
     #[serde(default, rename = "hostIP", alias = "HostIP")]
     pub host_ip: String,
 }
 
-/// Limits of traffic in bits a second and bits; 0 stands for none.
+/// Bandwidth limits of a container. Rates are in bits per second, and bursts in bits. 0 means not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BandwidthEntry {
-    /// What the container receives.
+    /// The rate limit for traffic to the container.
     #[serde(default, alias = "IngressRate")]
     pub ingress_rate: u64,
-    /// What it may receive at once.
     #[serde(default, alias = "IngressBurst")]
     pub ingress_burst: u64,
-    /// What it sends.
+    /// The rate limit for traffic from the container.
     #[serde(default, alias = "EgressRate")]
     pub egress_rate: u64,
-    /// What it may send at once.
     #[serde(default, alias = "EgressBurst")]
     pub egress_burst: u64,
 }
 
-/// Ports that cannot lead to a container.
+/// An invalid `portMappings` argument.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PortMappingError {
-    /// Too many.
     #[error("runtimeConfig.portMappings has {0} ports, at most {MAX_HOST_PORTS} are allowed")]
     Count(usize),
-    /// No port.
     #[error("runtimeConfig.portMappings: {key} is {port}; ports are 1 to 65535")]
     Port {
-        /// Which of the two.
+        /// The offending key: `hostPort` or `containerPort`.
         key: &'static str,
-        /// What was given.
         port: i64,
     },
-    /// No protocol with ports.
     #[error("runtimeConfig.portMappings: protocol {0:?} is not supported; use tcp, udp or sctp")]
     Protocol(String),
-    /// No address.
     #[error("runtimeConfig.portMappings: hostIP {0:?} is not an IP address")]
     Address(String),
-    /// Two for the same packets.
+    /// Two mappings match the same packets.
     #[error("runtimeConfig.portMappings: {0} is listed twice; remove one")]
     Twice(HostPort),
 }
 
-/// The ports of a container.
+/// Converts a runtime's port mappings to a sorted list of host ports.
 ///
 /// # Errors
-/// When one of them cannot lead to it.
+/// Fails if a mapping is invalid, if two mappings conflict, or if there are too many.
 pub fn host_ports(mappings: &[PortMapping]) -> Result<Vec<HostPort>, PortMappingError> {
     if mappings.len() > MAX_HOST_PORTS {
         return Err(PortMappingError::Count(mappings.len()));
     }
     let mut ports: Vec<HostPort> = mappings.iter().map(PortMapping::parse).collect::<Result<_, _>>()?;
     ports.sort_unstable();
-    // A runtime may hand over the same one twice.
+    // A runtime may pass the same mapping twice.
     ports.dedup();
     for group in ports.chunk_by(|a, b| (a.protocol, a.port) == (b.protocol, b.port)) {
         for (at, port) in group.iter().enumerate() {
@@ -120,9 +111,9 @@ impl PortMapping {
 }
 
 impl BandwidthEntry {
-    /// The limits.
+    /// Returns the ingress and egress rate limits.
     pub fn limits(&self) -> Bandwidth {
-        // Runtimes write the greatest number of 32 bits where nobody has said how much it may be.
+        // Runtimes pass `u32::MAX` as the burst if the user has not set one.
         let burst = |bits: u64| Some(bits).filter(|bits| (1..u64::from(u32::MAX)).contains(bits));
         let limit = |rate: u64, bits| (rate > 0).then(|| RateLimit { rate, burst: burst(bits) });
         Bandwidth {
@@ -143,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_containerd_and_others_write_them() {
+    fn port_mappings_accept_both_key_spellings() {
         let read = ports(
             r#"[{"HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": ""},
                 {"hostPort": 8080, "containerPort": 80, "protocol": "TCP"},
@@ -155,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_lead_nowhere_are_refused() {
+    fn invalid_port_mappings_are_rejected() {
         for (text, error) in [
             (r#"[{"hostPort": 0, "containerPort": 80}]"#, "hostPort is 0"),
             (r#"[{"hostPort": 80, "containerPort": 65536}]"#, "containerPort is 65536"),
@@ -177,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_burst_is_nobodys_choice() {
+    fn maximum_burst_means_unset() {
         let text =
             r#"{"IngressRate": 10000000, "IngressBurst": 4294967295, "EgressRate": 0, "EgressBurst": 0}"#;
         let limits = serde_json::from_str::<BandwidthEntry>(text).unwrap().limits();

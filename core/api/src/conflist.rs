@@ -1,4 +1,4 @@
-//! The network configuration by which container runtimes call the plugin.
+//! The CNI network configuration that makes container runtimes call Tartan's plugin.
 
 use std::path::Path;
 
@@ -6,17 +6,19 @@ use serde_json::{Map, Value, json};
 
 use crate::rpc::SOCKET;
 
-/// Its name in the runtimes' folder: those of Kubernetes take the first one.
+/// The file name in the CNI configuration directory. Kubernetes runtimes use the file whose name sorts first.
 pub const FILE: &str = "10-tartan.conflist";
-/// The name of the plugin's program.
+/// The name of the plugin's executable.
 pub const PLUGIN: &str = "tartan-cni";
-/// The plugin that containerd calls for every pod, to set `lo` up. Under this name, [`PLUGIN`] does that.
+/// The plugin that containerd calls for every pod to bring `lo` up. [`PLUGIN`] does this when run under this name.
 pub const LOOPBACK: &str = "loopback";
-/// Text that the plugin's program contains in every release, so that a copy can be told from another vendor's `loopback`.
+/// A string that every release of the plugin's executable contains. It distinguishes a copy of the plugin from another
+/// vendor's `loopback`.
 pub const SIGNATURE: &str = "Tartan's CNI plugin, serving as loopback";
 
-/// The configuration that attaches containers to a ClusterNetwork, by the agent with this socket. That serves ports of the node
-/// and limits of bandwidth, too. Runtimes choose the latest version that they know.
+/// Returns the text of a configuration that attaches containers to the ClusterNetwork `network`, through the agent at
+/// `socket`. It also enables host ports and bandwidth limits. Runtimes choose the newest listed CNI version that they
+/// support.
 pub fn text(network: &str, socket: &Path) -> String {
     format!("{:#}\n", list(entry(network, socket)))
 }
@@ -33,7 +35,7 @@ pub fn entry(network: &str, socket: &Path) -> Map<String, Value> {
     plugin
 }
 
-/// Returns a configuration with only this entry.
+/// Returns a configuration whose only plugin is `entry`.
 pub fn list(entry: Map<String, Value>) -> Value {
     let versions = ["1.0.0", "1.1.0"];
     json!({"cniVersion": "1.0.0", "cniVersions": versions, "name": "tartan", "plugins": [entry]})
@@ -44,7 +46,7 @@ pub fn is_config(name: &str) -> bool {
     [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
 }
 
-/// Returns true if this program is a copy of the plugin.
+/// Returns true if the executable with these contents is a copy of Tartan's plugin.
 pub fn is_plugin(program: &[u8]) -> bool {
     program.windows(SIGNATURE.len()).any(|window| window == SIGNATURE.as_bytes())
 }

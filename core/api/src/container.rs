@@ -1,5 +1,5 @@
-//! Containers of Docker and podman as the rest of Tartan knows them: their pods' names, their labels, the servers that find
-//! them by name, and the command that makes a Docker network.
+//! Maps Docker and podman containers to Tartan's model: pod names, labels, DNS names and interface options. Also builds
+//! the command that creates a Docker network.
 
 use std::collections::BTreeMap;
 
@@ -11,33 +11,31 @@ use crate::cni::MAX_LABELS;
 
 pub use tartan_model::NAME_SERVERS;
 
-/// The namespace of all containers of Docker and podman.
+/// The namespace of all Docker and podman containers.
 pub const NAMESPACE: &str = "default";
 
-/// The longest name that is made up, in bytes: a subdomain's (RFC 1123).
+/// Maximum length of a generated name in bytes, which is the limit for a DNS subdomain (RFC 1123).
 const MAX_NAME: usize = 253;
-/// What the options begin with that give a container a label.
+/// The prefix of the options that set a label on a container.
 const LABEL_PREFIX: &str = "tartan.";
-/// The option that lets a container use further addresses.
+/// The option that allows a container to use additional addresses.
 pub const EXTRA_ADDRESSES: &str = "extra-addresses";
-/// What Docker's own options begin with.
+/// The prefix of Docker's own options.
 const DOCKER_PREFIX: &str = "com.docker.";
 
-/// An option of a container's network that is not served.
+/// An unsupported or invalid option on a container's network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum OptionError {
-    /// Not a label.
     #[error("option {key:?} is not supported; use {EXTRA_ADDRESSES}, or give a label, as in tartan.app=web")]
     Unknown {
-        /// The option, shortened.
+        /// The option's name, truncated for display.
         key: String,
     },
-    /// A label that no policy could select.
+    /// The label's key or value is invalid, so no policy could select it.
     #[error("option {key}: {source}")]
     Label {
-        /// The option, shortened.
+        /// The option's name, truncated for display.
         key: String,
-        /// What is wrong with it.
         #[source]
         source: LabelError,
     },
@@ -52,35 +50,35 @@ pub enum OptionError {
     /// Packets from an extra address would not be confined to the internal network.
     #[error("option {EXTRA_ADDRESSES} is not supported in an internal network; remove it")]
     Internal,
-    /// Too many labels.
     #[error("more than {MAX_LABELS} options set labels; remove some")]
     Count,
 }
 
-/// The pod of a container: in the namespace `default`, named like the container or, if that has no usable name, by its id.
+/// Returns the pod name for a container, in the namespace `default`. It is derived from the container's name or, if
+/// that is unusable, from its ID.
 ///
 /// # Errors
-/// When neither has a letter or digit.
+/// Fails if neither the name nor the ID contains a letter or digit.
 pub fn pod_named(name: &str, container: &ContainerId) -> Result<PodName, NameError> {
     let name = name_of(name).or_else(|_| name_of(container.as_str()))?;
     Ok(PodName { namespace: NAMESPACE.parse()?, name })
 }
 
-/// The text as a name, if need be without what names may not have: `quirky_Tesla` becomes `quirky-tesla`.
+/// Converts text to a valid name, replacing invalid characters if necessary: `quirky_Tesla` becomes `quirky-tesla`.
 ///
 /// # Errors
-/// When it has no letter and no digit.
+/// Fails if the text contains no letter or digit.
 pub fn name_of(text: &str) -> Result<Name, NameError> {
     text.parse().or_else(|_| {
         let fit = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
         let whole: String = text.chars().map(fit).collect();
-        // One byte a character by now, so this cannot cut a character.
+        // The string is now ASCII, so truncating it cannot split a character.
         let start = whole.trim_matches('-');
         start.get(..MAX_NAME).unwrap_or(start).trim_end_matches('-').parse()
     })
 }
 
-/// A container's other names, each once and at most [`MAX_NAMES`].
+/// Converts a container's aliases to at most [`MAX_NAMES`] valid names, without duplicates.
 pub fn valid_names<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<Name> {
     let mut names = Vec::new();
     for name in texts.into_iter().filter_map(|text| name_of(text).ok()) {
@@ -91,7 +89,7 @@ pub fn valid_names<'a>(texts: impl IntoIterator<Item = &'a str>) -> Vec<Name> {
     names
 }
 
-/// Those labels of a container that policies can select it by: at most [`MAX_LABELS`], the first ones by their names.
+/// Returns the labels that are valid in policy selectors, limited to the first [`MAX_LABELS`] in key order.
 pub fn valid_labels(labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let is_selectable = |(key, value): &(String, String)| check_label(key, value).is_ok();
     labels.into_iter().filter(is_selectable).take(MAX_LABELS).collect()
@@ -107,7 +105,7 @@ pub struct InterfaceOptions {
 }
 
 impl InterfaceOptions {
-    /// Parses the options of an interface, which may be in an internal network. Docker's own options are skipped.
+    /// Parses the options of an interface, skipping Docker's own. `is_internal` is true if the network is internal.
     ///
     /// # Errors
     /// Fails if an option is unknown or invalid.
@@ -131,7 +129,8 @@ impl InterfaceOptions {
     }
 }
 
-/// Parses a list of addresses and ranges. A comma ends an option on the command line, so `+` and spaces also separate entries.
+/// Parses a list of addresses and ranges. A comma ends an option on the command line, so `+` and spaces also separate
+/// entries.
 fn parse_ranges(text: &str) -> Result<Vec<Cidr>, OptionError> {
     let parse = |entry: &str| {
         let range = entry.parse().map(Cidr::host).or_else(|_| entry.parse());
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_named_like_its_container() {
+    fn pod_name_is_derived_from_the_container() {
         assert_eq!(named("web", "c1"), "default/web");
         assert_eq!(named("/quirky_Tesla", "c1"), "default/quirky-tesla");
         assert_eq!(named("___", "A_b.C-"), "default/a-b-c");
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_kept_once_and_not_without_limit() {
+    fn names_are_deduplicated_and_limited() {
         let names = |texts: &[&str]| {
             valid_names(texts.iter().copied()).iter().map(ToString::to_string).collect::<Vec<_>>()
         };
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_no_selector_can_name_are_left_out() {
+    fn invalid_and_excess_labels_are_dropped() {
         let labels = [("app", "web"), ("org.opencontainers.image.title", "a web server"), ("a b", "c")];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let valid = valid_labels(labels.into());
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_labels_or_refused() {
+    fn label_options_are_parsed_and_unknown_options_rejected() {
         let docker = ("com.docker.network.endpoint.exposedports", "[]");
         let labels = option_labels([("tartan.app", "web"), docker, ("tartan.example.com/tier", "db")]);
         let labels: Vec<String> =
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_names_every_range() {
+    fn network_command_lists_every_subnet() {
         let subnets = ["10.244.0.0/16", "fd00:10:244::/56"].map(|subnet| subnet.parse().unwrap());
         assert_eq!(
             network_command("NAME", &subnets[..1]),

@@ -1,4 +1,4 @@
-//! Docker's plugin API: what dockerd asks a network driver and an address driver, and their answers (moby,
+//! Docker's plugin API: dockerd's requests to a network driver and an IPAM driver, and the responses (moby,
 //! `libnetwork/drivers/remote/api` and `libnetwork/ipams/remote/api`).
 
 use std::collections::BTreeMap;
@@ -16,26 +16,28 @@ use tartan_objects::meta::nullable;
 
 use crate::cni::{AddedIp, AddedRoute};
 
-/// The type of every answer.
+/// The content type of every response.
 pub const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.1+json";
-/// The name of both drivers, and of the address space that their networks have.
+/// The name of the network driver, of the IPAM driver, and of the IPAM driver's local address space.
 pub const DRIVER: &str = "tartan";
-/// The drivers' socket in the agent's run folder. dockerd finds it by `/usr/lib/docker/plugins/tartan.spec`.
+/// The name of the drivers' socket in the agent's run directory. dockerd reads its path from
+/// `/usr/lib/docker/plugins/tartan.spec`.
 pub const SOCKET: &str = "docker.sock";
 /// Docker's configuration file, relative to the root directory.
 pub const DAEMON_CONFIG: &str = "etc/docker/daemon.json";
-/// A file in the agent's run folder, written when [`DAEMON_CONFIG`] is changed. A Docker that started earlier needs a restart.
+/// A file in the agent's run directory, written when [`DAEMON_CONFIG`] is changed. If dockerd started before the file
+/// was written, it needs a restart.
 pub const RESTART_MARKER: &str = "docker-config-changed";
-/// The beginning of the address driver's methods.
-const IPAM: &str = "IpamDriver.";
-/// The key by which an address driver says what a network's gateway is, and which address is for one.
+/// The prefix of the IPAM driver's method names.
+const IPAM_PREFIX: &str = "IpamDriver.";
+/// Docker's key for a gateway. It marks the gateway in a pool's data, and requests for a gateway address.
 const GATEWAY: &str = "com.docker.network.gateway";
-/// The longest part of an endpoint's id that an interface's name has room for, behind `td`.
-const DIGITS: usize = IfName::MAX - 2;
-/// The node's ports of which one leads to a container's port where the person names none.
-const FREE_PORTS: [Port; 2] = [Port::new(20_000).unwrap(), Port::new(29_999).unwrap()];
+/// The number of digits of an endpoint ID that fit in an interface name after the prefix `td`.
+const ID_DIGITS: usize = IfName::MAX - 2;
+/// The first and last host port to choose from if the user publishes a port without specifying a host port.
+const DYNAMIC_PORTS: [Port; 2] = [Port::new(20_000).unwrap(), Port::new(29_999).unwrap()];
 
-/// The answer to a method that is always answered alike; None for any other method.
+/// Returns the response to a method whose response never varies, or `None` for any other method.
 pub fn constant(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
@@ -45,7 +47,7 @@ pub fn constant(method: &str) -> Option<Value> {
             json!({"LocalDefaultAddressSpace": DRIVER, "GlobalDefaultAddressSpace": "tartan-global"})
         }
         "NetworkDriver.EndpointOperInfo" => json!({"Value": {}}),
-        // An address is released with its interface, and that goes with `DeleteEndpoint`.
+        // These calls need no action. An address is released when `DeleteEndpoint` removes its interface.
         "IpamDriver.ReleaseAddress"
         | "IpamDriver.ReleasePool"
         | "NetworkDriver.Leave"
@@ -55,45 +57,47 @@ pub fn constant(method: &str) -> Option<Value> {
     })
 }
 
-/// Why a call is not served. The person who ran `docker` sees the text.
+/// An error response. The user who ran `docker` sees the text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Refusal {
-    /// A network driver's.
+    /// An error from the network driver.
     #[serde(rename = "Err")]
     Network(String),
-    /// An address driver's.
+    /// An error from the IPAM driver.
     #[serde(rename = "Error")]
     Ipam(String),
 }
 
 impl Refusal {
-    /// The refusal of a method.
+    /// Returns an error response in the format of the driver that `method` belongs to.
     pub fn new(method: &str, text: String) -> Refusal {
-        if method.starts_with(IPAM) { Refusal::Ipam(text) } else { Refusal::Network(text) }
+        if method.starts_with(IPAM_PREFIX) { Refusal::Ipam(text) } else { Refusal::Network(text) }
     }
 }
 
-/// The name of an endpoint's interface until it is in its container; None if this is no endpoint's id.
+/// Returns the name that an endpoint's interface has until dockerd moves it into the container, or `None` if the ID is
+/// invalid.
 pub fn interface_name(endpoint_id: &str) -> Option<IfName> {
-    let digits = endpoint_id.get(..DIGITS).filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()))?;
+    let digits =
+        endpoint_id.get(..ID_DIGITS).filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()))?;
     format!("td{digits}").parse().ok()
 }
 
-/// `IpamDriver.RequestPool`: somebody makes a network.
+/// The request `IpamDriver.RequestPool`, which dockerd sends when a network is created.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RequestPool {
-    /// `--subnet`; empty without it.
+    /// The value of `--subnet`, or empty if it was not given.
     pub pool: String,
-    /// `--ip-range`; empty without it.
+    /// The value of `--ip-range`, or empty if it was not given.
     #[serde(default)]
     pub sub_pool: String,
-    /// `--ipam-opt`.
+    /// The values of `--ipam-opt`.
     #[serde(default, deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
 }
 
-/// The pool that a network gets.
+/// The response to [`RequestPool`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct GivenPool {
@@ -104,57 +108,51 @@ pub struct GivenPool {
 }
 
 impl GivenPool {
-    /// A pool without a gateway of its own: dockerd asks for no address for one then.
+    /// Returns a pool with a placeholder gateway, which stops dockerd from requesting a gateway address.
     pub fn new(pool: Cidr) -> GivenPool {
         let data = BTreeMap::from([(GATEWAY, Cidr::everything(pool.family()))]);
         GivenPool { pool_id: pool, pool, data }
     }
 }
 
-/// `IpamDriver.RequestAddress`.
+/// The request `IpamDriver.RequestAddress`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RequestAddress {
-    /// The pool.
     #[serde(rename = "PoolID")]
     pub pool: Cidr,
-    /// `--ip`.
-    #[serde(default, deserialize_with = "filled")]
+    /// The address requested with `--ip`.
+    #[serde(default, deserialize_with = "empty_as_none")]
     pub address: Option<IpAddr>,
-    /// What the address is for.
+    /// Options that indicate the purpose of the address.
     #[serde(default, deserialize_with = "nullable")]
     options: BTreeMap<String, String>,
 }
 
 impl RequestAddress {
-    /// Whether it is for a network's gateway (`--gateway`), and not for a container.
+    /// Returns true if the address is for a network's gateway (`--gateway`), not for a container.
     pub fn is_for_gateway(&self) -> bool {
         self.options.get("RequestAddressType").is_some_and(|kind| kind == GATEWAY)
     }
 }
 
-/// An address as the container's interface carries it.
+/// The response to [`RequestAddress`]: the address and prefix length for the container's interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct GivenAddress {
-    /// The address.
     pub address: InterfaceAddress,
 }
 
-/// `NetworkDriver.CreateNetwork`.
+/// The request `NetworkDriver.CreateNetwork`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CreateNetwork {
-    /// The network.
     #[serde(rename = "NetworkID", default)]
     pub network_id: String,
-    /// How the network is to be.
     #[serde(default, deserialize_with = "nullable")]
     pub options: NetworkOptions,
-    /// Its IPv4 pools.
     #[serde(rename = "IPv4Data", default, deserialize_with = "nullable")]
     pub ipv4_data: Vec<PoolData>,
-    /// Its IPv6 pools.
     #[serde(rename = "IPv6Data", default, deserialize_with = "nullable")]
     pub ipv6_data: Vec<PoolData>,
 }
@@ -162,38 +160,34 @@ pub struct CreateNetwork {
 /// The options of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct NetworkOptions {
-    /// `-o`.
+    /// The driver options given with `-o`.
     #[serde(rename = "com.docker.network.generic", default, deserialize_with = "nullable")]
     pub driver: BTreeMap<String, Value>,
-    /// `--internal`.
+    /// True if the network was created with `--internal`.
     #[serde(rename = "com.docker.network.internal", default)]
     pub is_internal: bool,
 }
 
-/// A pool of a network.
+/// An address pool of a Docker network.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PoolData {
-    /// The address driver's space that it is from.
+    /// The IPAM address space that contains the pool.
     pub address_space: String,
-    /// The range.
     pub pool: Cidr,
 }
 
-/// `NetworkDriver.CreateEndpoint`: the only call that has all options of a container's interface.
+/// The request `NetworkDriver.CreateEndpoint`. No other request has all the options of a container's interface.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CreateEndpoint {
-    /// Docker's network.
     #[serde(rename = "NetworkID", default)]
     pub network_id: String,
-    /// The endpoint.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
-    /// What dockerd has chosen already.
+    /// The addresses that dockerd has already assigned.
     #[serde(default, deserialize_with = "nullable")]
     pub interface: EndpointInterface,
-    /// The options.
     #[serde(default, deserialize_with = "nullable")]
     pub options: EndpointOptions,
 }
@@ -202,86 +196,82 @@ pub struct CreateEndpoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct EndpointInterface {
-    /// Of IPv4.
-    #[serde(default, deserialize_with = "filled")]
+    /// The IPv4 address.
+    #[serde(default, deserialize_with = "empty_as_none")]
     pub address: Option<InterfaceAddress>,
-    /// Of IPv6.
-    #[serde(rename = "AddressIPv6", default, deserialize_with = "filled")]
+    #[serde(rename = "AddressIPv6", default, deserialize_with = "empty_as_none")]
     pub address_ipv6: Option<InterfaceAddress>,
-    /// Of Ethernet.
-    #[serde(default, deserialize_with = "filled")]
+    #[serde(default, deserialize_with = "empty_as_none")]
     pub mac_address: Option<Mac>,
 }
 
 /// The options of an endpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct EndpointOptions {
-    /// `-p` and `-P`.
+    /// The ports published with `-p` and `-P`.
     #[serde(rename = "com.docker.network.portmap", default, deserialize_with = "nullable")]
     pub ports: Vec<PortBinding>,
     /// True if another network is the container's gateway for IPv6 (Docker 28).
     #[serde(rename = "com.docker.network.driver.no_proxy_6to4", default)]
     pub is_ipv4_only: bool,
-    /// `driver-opt`, and others of dockerd's.
+    /// The `driver-opt` values, and dockerd's remaining options.
     #[serde(flatten)]
     others: BTreeMap<String, Value>,
 }
 
 impl EndpointOptions {
-    /// The options that are texts, as all are that people write.
+    /// Returns the remaining options as strings. Users can only write strings; any other value is returned as `""`.
     pub fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
         self.others.iter().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()))
     }
 }
 
-/// A port of a container that is published.
+/// A published port of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PortBinding {
-    /// The protocol's number.
+    /// The IP protocol number.
     proto: u8,
     /// The container's port.
     port: Port,
-    /// The node's address; all of them if it is empty.
-    #[serde(rename = "HostIP", default, deserialize_with = "filled")]
+    /// The host address to publish on. `None` means all addresses.
+    #[serde(rename = "HostIP", default, deserialize_with = "empty_as_none")]
     host_ip: Option<IpAddr>,
-    /// The node's port; 0 for any.
+    /// The host port, or 0 to let the driver choose one.
     #[serde(default)]
     host_port: u16,
-    /// The last one, if any free one from `host_port` on will do.
+    /// The last port of the range, if the user gave a range of host ports that starts at `host_port`.
     #[serde(default)]
     host_port_end: u16,
 }
 
-/// The node's ports of which the first free one is to lead to a container.
+/// A range of candidate host ports. The first free port is forwarded to the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortRange {
-    /// The first.
     pub first: HostPort,
-    /// The last.
     pub last: Port,
 }
 
 impl PortRange {
-    /// Whether there is a choice.
+    /// Returns true if the range has more than one port.
     pub fn is_open(&self) -> bool {
         self.last > self.first.port
     }
 }
 
 impl PortBinding {
-    /// The node's ports that it means; None if its protocol has no ports.
+    /// Returns the candidate host ports, or `None` if the protocol has no ports.
     pub fn range(&self) -> Option<PortRange> {
         let protocol = Protocol::ALL.into_iter().find(|protocol| protocol.number() == self.proto)?;
         let [port, last] = match Port::new(self.host_port) {
             Some(port) => [port, Port::new(self.host_port_end).map_or(port, |last| last.max(port))],
-            None => FREE_PORTS,
+            None => DYNAMIC_PORTS,
         };
         Some(PortRange { first: HostPort { protocol, port, address: self.host_ip, to: self.port }, last })
     }
 }
 
-/// What dockerd may still be told of an endpoint.
+/// The response to [`CreateEndpoint`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CreatedEndpoint {
@@ -296,37 +286,36 @@ struct CreatedInterface {
 }
 
 impl CreatedEndpoint {
-    /// An endpoint with this MAC address, which dockerd takes only where it has chosen none.
+    /// Returns a response with this MAC address. dockerd only accepts one if it has not assigned one itself.
     pub fn new(mac_address: Option<Mac>) -> CreatedEndpoint {
         CreatedEndpoint { interface: CreatedInterface { mac_address } }
     }
 }
 
-/// `NetworkDriver.Join`: the endpoint gets a container, whose network namespace dockerd makes only afterwards.
+/// The request `NetworkDriver.Join`, which attaches an endpoint to a container. dockerd creates the container's network
+/// namespace only after this request.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Join {
-    /// Docker's network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The endpoint.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
-    /// The path of the namespace that is to come.
+    /// The path that the container's network namespace will have.
     pub sandbox_key: String,
 }
 
 impl Join {
-    /// What all interfaces of the container have in common: its sandbox. The container's own id is not told.
+    /// Returns the sandbox ID, which all interfaces of the container share. dockerd does not send the container's ID.
     ///
     /// # Errors
-    /// When the path does not end in an id.
+    /// Fails if `sandbox_key` does not end in a valid ID.
     pub fn sandbox(&self) -> Result<ContainerId, NameError> {
         self.sandbox_key.rsplit('/').next().unwrap_or_default().parse()
     }
 }
 
-/// How dockerd moves the interface into the container, and what it sets there.
+/// The response to [`Join`]: the interface that dockerd must move into the container, and its gateways and routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Joined {
@@ -345,7 +334,7 @@ pub struct Joined {
 #[serde(rename_all = "PascalCase")]
 struct InterfaceNames {
     src_name: IfName,
-    /// dockerd adds a number.
+    /// The prefix of the interface's name inside the container. dockerd appends a number.
     dst_prefix: &'static str,
 }
 
@@ -353,17 +342,18 @@ struct InterfaceNames {
 #[serde(rename_all = "PascalCase")]
 struct StaticRoute {
     destination: Cidr,
-    /// 0 by a next hop, 1 on the link.
+    /// 0 for a route via a next hop, 1 for an on-link route.
     route_type: u8,
     #[serde(skip_serializing_if = "Option::is_none")]
     next_hop: Option<IpAddr>,
 }
 
 impl Joined {
-    /// Returns the answer for an interface that was created under this name, with these of its routes.
+    /// Returns the response for an interface with this name, these addresses and these routes.
     ///
-    /// A default route goes by `Gateway`, because dockerd moves it by itself when networks come and go. Without a gateway it
-    /// would add a second interface, past all policies, if that were not switched off.
+    /// A default route is returned as `Gateway`, because dockerd moves the default route itself when networks are
+    /// connected and disconnected. If there is no gateway, dockerd's gateway service is disabled. It would otherwise
+    /// add a second interface that bypasses all policies.
     pub fn new(interface: IfName, ips: &[AddedIp], routes: &[AddedRoute]) -> Joined {
         let gateway = |family: Family| {
             let default = Cidr::everything(family);
@@ -371,7 +361,8 @@ impl Joined {
         };
         let (gateway, gateway_ipv6) = (gateway(Family::Ipv4), gateway(Family::Ipv6));
         let on_link = |destination: Cidr| StaticRoute { destination, route_type: 1, next_hop: None };
-        // dockerd finds the interface of a route by looking up the next hop.
+        // dockerd finds a route's interface by looking up the next hop, so a gateway outside the subnet needs an
+        // on-link route.
         let lacks_route = |ip: &&AddedIp| {
             !ip.address.network().contains(ip.gateway) && routes.iter().any(|route| route.gw == ip.gateway)
         };
@@ -387,16 +378,16 @@ impl Joined {
             gateway,
             gateway_ipv6,
             static_routes: to_gateway.chain(others).collect(),
-            // dockerd looks at IPv4 alone.
+            // dockerd only checks for an IPv4 gateway.
             disable_gateway_service: gateway.is_none(),
         }
     }
 }
 
-/// `NetworkDriver.ProgramExternalConnectivity`: the endpoint has become its container's gateway, and gets the published ports.
+/// The request `NetworkDriver.ProgramExternalConnectivity`: the endpoint now provides its container's default route, so
+/// the container's ports must be published on it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ProgramConnectivity {
-    /// The endpoint.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     /// The container's options.
@@ -404,24 +395,22 @@ pub struct ProgramConnectivity {
     pub options: EndpointOptions,
 }
 
-/// `NetworkDriver.DeleteNetwork`.
+/// The request `NetworkDriver.DeleteNetwork`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct DeleteNetwork {
-    /// The network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
 }
 
-/// `NetworkDriver.DeleteEndpoint` and `NetworkDriver.RevokeExternalConnectivity`.
+/// The requests `NetworkDriver.DeleteEndpoint` and `NetworkDriver.RevokeExternalConnectivity`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct DeleteEndpoint {
-    /// The endpoint.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
 }
 
-/// Go writes an empty text where there is nothing.
-fn filled<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
+/// Parses an optional value from a string. Go serializes an unset value as an empty string.
+fn empty_as_none<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: FromStr<Err: Display>,
@@ -441,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn the_interface_has_as_much_of_the_endpoints_id_as_fits() {
+    fn interface_name_truncates_the_endpoint_id() {
         assert_eq!(interface_name(ENDPOINT).unwrap().as_str(), "tdc92739f05e0d4");
         for wrong in ["", "c92739", "c92739f05e0d ", "é92739f05e0d4"] {
             assert_eq!(interface_name(wrong), None, "{wrong}");
@@ -449,15 +438,15 @@ mod tests {
     }
 
     #[test]
-    fn each_driver_refuses_in_its_own_way() {
+    fn each_driver_has_its_own_error_key() {
         let refusal = |method| serde_json::to_value(Refusal::new(method, "no".into())).unwrap();
         assert_eq!(refusal("IpamDriver.RequestPool"), json!({"Error": "no"}));
         assert_eq!(refusal("NetworkDriver.Join"), json!({"Err": "no"}));
     }
 
-    /// As Docker 20.10 writes it.
+    /// The request has the format that Docker 20.10 sends.
     #[test]
-    fn an_endpoint_is_read_with_its_options() {
+    fn create_endpoint_is_parsed_with_its_options() {
         let text = r#"{"NetworkID": "001c7a", "EndpointID": "c92739",
             "Interface": {"Address": "10.77.0.9/32", "AddressIPv6": "", "MacAddress": "02:42:aa:bb:cc:01"},
             "Options": {"com.docker.network.endpoint.exposedports": [{"Proto": 6, "Port": 80}],
@@ -486,7 +475,7 @@ mod tests {
         assert_eq!(bare.options.texts().count() + bare.options.ports.len(), 0);
     }
 
-    /// The answer for an interface with these addresses behind these gateways, and these routes.
+    /// Returns the JSON response to `Join` for these (address, gateway) pairs and (destination, gateway) routes.
     fn joined(ips: &[(&str, &str)], routes: &[(&str, &str)]) -> Value {
         let ip = |(address, gateway): &(&str, &str)| AddedIp {
             address: address.parse().unwrap(),
@@ -500,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn docker_always_learns_of_a_gateway_or_that_it_must_not_add_one() {
+    fn join_returns_a_gateway_or_disables_the_gateway_service() {
         let names = json!({"SrcName": "tdc92739f05e0d4", "DstPrefix": "eth"});
         let routed = [("10.244.1.2/32", "169.254.1.1"), ("fd00::2/128", "fe80::1")];
         assert_eq!(
@@ -515,7 +504,7 @@ mod tests {
             json!({"InterfaceName": names, "Gateway": "10.244.1.1",
                 "StaticRoutes": [{"Destination": "224.0.0.0/4", "RouteType": 1}]})
         );
-        // An internal network leads to its pools only.
+        // An internal network only has routes to its own pools.
         assert_eq!(
             joined(&bridged, &[("10.244.0.0/16", "10.244.1.1")]),
             json!({"InterfaceName": names, "DisableGatewayService": true, "StaticRoutes": [

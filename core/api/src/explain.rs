@@ -1,4 +1,4 @@
-//! `tartan explain`: what is asked, and the answer.
+//! The request and response of `tartan explain`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -13,116 +13,103 @@ use crate::route::RouteRow;
 use tartan_objects::call::HttpRequest;
 use tartan_objects::meta::{Source, default_namespace};
 
-/// A text that names nobody.
+/// An invalid client or server argument.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PartyError {
-    /// Neither a name nor an address.
     #[error("{text:?} is not an IP address, a pod ([NAMESPACE/]POD) or a node (node:NAME)")]
-    Nobody {
-        /// What was given.
-        text: String,
-    },
-    /// A port that there is not.
+    Nobody { text: String },
     #[error("{text:?} is not a port: write 1 to 65535 after the colon")]
-    Port {
-        /// What was given.
-        text: String,
-    },
+    Port { text: String },
 }
 
 /// One end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Party {
-    /// Whoever has this address.
+    /// The pod, node or external host that has this address.
     Address(IpAddr),
-    /// A node.
     Node(NodeName),
-    /// A pod.
     Pod(PodName),
 }
 
-/// The server's end.
+/// The server of a connection, with an optional port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// Who it is.
     pub party: Party,
-    /// Its port.
     pub port: Option<u16>,
 }
 
-/// What is asked.
+/// The connection to explain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explain {
     /// The client.
     pub source: Party,
     /// The server.
     pub destination: Party,
-    /// The server's port; 0 where there is none.
+    /// The server's port, or 0 if there is none.
     pub port: u16,
-    /// The protocol.
     pub protocol: ProtocolNumber,
-    /// The family of addresses; the first that both have, unless given.
+    /// The IP family. Defaults to the first family in which both ends have an address.
     pub family: Option<Family>,
-    /// The client's port; a usual one unless given.
+    /// The client's port. Defaults to a typical ephemeral port.
     #[serde(default)]
     pub source_port: Option<u16>,
-    /// Type and code of a message of ICMP or ICMPv6; an echo request unless given.
+    /// The ICMP or ICMPv6 type and code. Defaults to an echo request.
     #[serde(default)]
     pub icmp: Option<(u8, u8)>,
-    /// The request that the client makes in the connection, if it is about one.
+    /// An HTTP request on the connection, if the user wants one evaluated.
     #[serde(default)]
     pub http: Option<HttpRequest>,
 }
 
-/// The answer.
+/// The verdict for a connection, the rules that led to it, and the path that its packets take.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Explanation {
     /// The client's address.
     pub from: IpAddr,
     /// The server's address.
     pub to: IpAddr,
-    /// What becomes of the connection.
     pub verdict: Verdict,
-    /// Whose side decides; None if no policy is about either.
+    /// The direction whose policies decide, or `None` if no policy selects either end.
     pub direction: Option<Side>,
-    /// The rule that decides.
+    /// The rule that decides the verdict.
     pub rule: Option<RuleName>,
-    /// Every rule that was asked, in order.
+    /// Every rule that was evaluated, in order.
     pub steps: Vec<Step>,
-    /// How the packets go from the node that was asked; None if they do not leave it, or do not start there.
+    /// The path that packets take from the queried node. `None` if they stay on that node or do not start there.
     pub path: Option<Path>,
-    /// Whether they are encrypted on the way.
+    /// True if the packets are encrypted in transit.
     pub sealed: bool,
-    /// The largest packet in bytes; None if that is not known here.
+    /// The MTU in bytes, or `None` if the queried node does not know it.
     pub mtu: Option<u32>,
-    /// The route that packets take from the node that was asked, if a routing protocol has learned it.
+    /// The route that packets take from the queried node, if it was learned from a routing protocol.
     pub route: Option<RouteRow>,
-    /// Why packets are lost on their way to another node, whatever policies say; None if nothing is known against the way.
+    /// A known problem on the path to the other node that drops packets regardless of policies.
     pub problem: Option<String>,
-    /// What a person should look at if the server does not answer; None if nothing is known.
+    /// A suggestion of what to check if the server does not answer.
     pub hint: Option<String>,
-    /// Why policies decide so, in words.
+    /// A human-readable explanation of the verdict.
     pub reason: String,
-    /// The only calls that are allowed in the connection, as `GET /api/**`; all of them if there is none here.
+    /// The HTTP requests that the connection is restricted to, such as `GET /api/**`. Empty if there is no restriction.
     #[serde(default)]
     pub calls: Vec<String>,
-    /// Who enforces the decision; None if no policy is about either end.
+    /// The layer that enforces the verdict, or `None` if no policy selects either end.
     #[serde(default)]
     pub layer: Option<Layer>,
-    /// The node of the client, if it is a pod or a node.
+    /// The client's node, if the client is a pod or a node.
     #[serde(default)]
     pub client_node: Option<NodeName>,
-    /// The same as `sealed`, under the name that tables use.
+    /// A copy of `sealed`, under the name that table output uses.
     #[serde(default)]
     pub encrypted: bool,
     /// The result of the test packet, if one was sent.
     #[serde(default)]
     pub probe: Option<ProbeResult>,
-    /// If the server is a Service, the number of its pods that the client may reach. The verdict is `deny` if any one is denied.
+    /// If the server is a Service, the number of its pods that the client may reach. The verdict is `deny` if any of
+    /// its pods is denied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_backends: Option<u64>,
-    /// True if the node that was asked forwards the established connection through its flow cache.
+    /// True if the queried node forwards the established connection through its flow cache.
     #[serde(default)]
     pub fast_path: bool,
 }
@@ -132,9 +119,9 @@ pub struct Explanation {
 pub struct ProbeResult {
     /// The outcome that the client observed.
     pub outcome: ProbeOutcome,
-    /// True if that contradicts the verdict of the policies.
+    /// True if the outcome contradicts the verdict of the policies.
     pub differs: bool,
-    /// The outcome in words, with what to look at if it differs.
+    /// A description of the outcome, with troubleshooting advice if it contradicts the verdict.
     pub message: String,
 }
 
@@ -144,13 +131,13 @@ pub struct ProbeResult {
 pub enum ProbeOutcome {
     /// The server answered.
     Answered,
-    /// The packet arrived, and nothing listens on the port.
+    /// The packet arrived, but nothing listens on the port.
     PortClosed,
     /// A router or firewall sent an ICMP error, or the client has no route.
     Rejected,
-    /// Nothing came back, although something must.
+    /// No reply arrived, although the protocol requires one.
     TimedOut,
-    /// Nothing came back to a UDP datagram, which a server may ignore.
+    /// No reply to a UDP datagram arrived. This proves nothing, because a server may ignore the datagram.
     Inconclusive,
 }
 
@@ -174,57 +161,53 @@ impl Explanation {
     }
 }
 
-/// Who enforces what policies decide.
+/// The layer that enforces a policy verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Layer {
-    /// The kernel, for connections.
+    /// The kernel, which filters connections.
     Kernel,
-    /// The server's proxy, for calls within them.
+    /// The server's proxy, which filters the requests within a connection.
     Proxy,
 }
 
-/// A rule of an object.
+/// A reference to a rule of a policy object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RuleName {
-    /// The object's kind.
     pub kind: String,
-    /// The API version of the kind; none of Kubernetes' own NetworkPolicy.
+    /// The API version of the kind. `None` for Kubernetes' own NetworkPolicy.
     #[serde(rename = "apiVersion", default, skip_serializing_if = "Option::is_none")]
     pub api_version: Option<String>,
-    /// Its namespace.
     pub namespace: Option<Name>,
-    /// Its name.
     pub name: Name,
-    /// The rule among those of its direction, counted from 0; None where no rule is about the connection and it is denied
-    /// because of that.
+    /// The rule's index in the policy's ingress or egress list, from 0. `None` if the connection is denied by default,
+    /// because no rule matches.
     pub index: Option<usize>,
-    /// Where the object was written, if that is known.
+    /// The location of the object's definition, if it is known.
     pub source: Option<Place>,
 }
 
-/// A place in a file.
+/// A location in a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Place {
-    /// The file, as it was given.
+    /// The file's path, as the user gave it.
     pub file: String,
-    /// The line that the object begins at, counted from 1.
+    /// The line on which the object begins, counted from 1.
     pub line: u64,
 }
 
-/// A rule that was asked.
+/// The result of evaluating one rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Whose side.
     pub direction: Side,
-    /// `allow`, `deny`, `log` or `pass`; `none` where the rule is about something else.
+    /// `allow`, `deny`, `log` or `pass`, or `none` if the rule does not match.
     pub verdict: String,
-    /// The rule.
     pub rule: RuleName,
-    /// Whether it asks about calls, and so decides nothing where none is known or no proxy asks.
+    /// True if the rule has a condition on requests, which only a proxy can check. Such a rule decides nothing if no
+    /// request is given or the server has no proxy.
     #[serde(default)]
     pub asks_http: bool,
-    /// Why the rule does not match, as in `wants app=client; pod c has app=clinet`.
+    /// The reason why the rule does not match, such as `wants app=client; pod c has app=clinet`.
     #[serde(default)]
     pub mismatch: Option<String>,
 }
@@ -241,14 +224,14 @@ impl FromStr for Party {
         if let Ok(address) = text.parse() {
             return Ok(Party::Address(address));
         }
-        let nobody = || PartyError::Nobody { text: text.chars().take(80).collect() };
+        let invalid = || PartyError::Nobody { text: text.chars().take(80).collect() };
         if let Some(node) = text.strip_prefix("node:") {
-            return node.parse().map(Party::Node).map_err(|_| nobody());
+            return node.parse().map(Party::Node).map_err(|_| invalid());
         }
         if let Ok(pod) = text.parse() {
             return Ok(Party::Pod(pod));
         }
-        let name = text.parse().map_err(|_| nobody())?;
+        let name = text.parse().map_err(|_| invalid())?;
         Ok(Party::Pod(PodName { namespace: default_namespace(), name }))
     }
 }
@@ -291,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_are_read_as_people_write_them() {
+    fn parses_pods_nodes_addresses_and_ports() {
         let party = |text: &str| text.parse::<Party>().unwrap().to_string();
         assert_eq!(party("web"), "pod default/web");
         assert_eq!(party("shop/web"), "pod shop/web");

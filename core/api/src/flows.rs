@@ -1,6 +1,6 @@
-//! The flow log on the agent's socket: queries, one node's answers, and the evaluation of connections.
+//! The flow log's messages on the agent's socket: queries, one node's responses, and policy evaluations.
 //!
-//! Times are milliseconds since 1970, on the clock of the node that answers.
+//! Times are in milliseconds since the Unix epoch, on the clock of the responding node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,8 @@ use crate::explain::{RuleName, Side, Verdict};
 /// Maximum number of records in one node's answer.
 pub const MAX_RECORDS: usize = 50_000;
 
-/// Selects what a node reports. The period applies to records and sums, and the other conditions to records only.
+/// A filter for a node's flow log. The period applies to both records and sums. The other conditions only apply to
+/// records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FlowQuery {
@@ -21,19 +22,19 @@ pub struct FlowQuery {
     pub period_ms: Option<u64>,
     /// Selects only denied connections.
     pub denied: bool,
-    /// A namespace that one end must be in.
+    /// Selects connections that have an end in this namespace.
     pub namespace: Option<String>,
-    /// A pod that must be one end. It must be in `namespace`, if that is set.
+    /// Selects connections from or to this pod. The pod must be in `namespace`, if that is set.
     pub pod: Option<String>,
-    /// The port of the server or of its Service.
+    /// Selects connections to this port of the server or of its Service.
     pub port: Option<u16>,
-    /// Text that a name or an address of one end must contain.
+    /// Selects connections in which the name or address of either end contains this text.
     pub text: Option<String>,
-    /// Leaves out allowed connections to port 53.
+    /// Omits allowed connections to port 53.
     pub without_dns: bool,
     /// Maximum number of records. The newest are returned.
     pub limit: usize,
-    /// Requests the sums.
+    /// Also requests [`FlowReport::sums`], the totals per workload pair and port.
     pub with_sums: bool,
 }
 
@@ -49,56 +50,55 @@ impl FlowQuery {
 pub struct FlowReport {
     /// The node that answers.
     pub node: String,
-    /// The other nodes of its cluster.
+    /// The other nodes of the cluster.
     pub nodes: Vec<String>,
     /// The address ranges of all pods.
     pub pools: Vec<Cidr>,
     /// The address ranges of the pods on this node whose connections are all logged.
     pub logged: Vec<Cidr>,
-    /// How complete the answer is.
     pub coverage: Coverage,
-    /// The ends of the connections.
+    /// The clients and servers that `records` and `sums` refer to.
     pub parties: Vec<Party>,
-    /// What policies decided.
+    /// The policy decisions that `records` and `sums` refer to.
     pub decisions: Vec<Decision>,
-    /// Single connections.
+    /// One record per connection.
     pub records: Vec<Record>,
     /// The positions in `records` of the denials whose connection was allowed again later, in ascending order.
     #[serde(default)]
     pub lifted_denials: Vec<usize>,
-    /// All connections of the period, by workload pair and port.
+    /// The totals of all connections in the period, grouped by workload pair and port.
     pub sums: Vec<Sum>,
 }
 
-/// How far back an answer reaches, and what is missing from it.
+/// The time span that a [`FlowReport`] covers, and the data that is missing from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Coverage {
-    /// The time of the answer.
+    /// The time at which the report was made.
     pub now: u64,
     /// The time from which the log has a record of each connection.
     pub records_since: u64,
     /// The time from which the sums include each connection.
     pub sums_since: u64,
-    /// Conntrack events that were lost in the period, and packets whose bytes the flow cache could not count.
+    /// The number of conntrack events lost in the period, plus packets whose bytes the flow cache could not count.
     pub lost_events: u64,
-    /// Denied packets that the kernel did not log, because of its rate limit.
+    /// The number of denied packets that the kernel did not log, because of its rate limit.
     pub lost_denials: u64,
-    /// Connections that the node could not examine, because it tracks too many.
+    /// The number of connections that the node could not examine, because it tracks too many.
     pub skipped: u64,
-    /// Matching records that exceed the query's limit.
+    /// The number of matching records that were omitted because of the query's limit.
     pub omitted: u64,
-    /// Kinds of traffic that the node cannot see, in words.
+    /// Descriptions of the kinds of traffic that the node cannot see.
     pub gaps: Vec<String>,
 }
 
-/// What an address belongs to.
+/// The kind of owner of an IP address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PartyKind {
     /// A pod or container.
     Pod,
-    /// An address for pods whose owner at that time is not known.
+    /// An address in a pod range whose owner at the time is unknown.
     UnknownPod,
     /// A node.
     Node,
@@ -111,40 +111,38 @@ pub enum PartyKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Party {
-    /// What it is.
     pub kind: PartyKind,
     /// The pod's namespace.
     pub namespace: Option<String>,
-    /// The pod. `None` in sums.
+    /// The pod's name. `None` in a [`Sum`].
     pub pod: Option<String>,
     /// The Deployment or other workload that the pod belongs to.
     pub workload: Option<String>,
-    /// The node that it is, or is on. `None` for pods in sums.
+    /// The name of the node, or of the pod's node. `None` for a pod in a [`Sum`].
     pub node: Option<String>,
-    /// The labels that all pods of the workload have. Empty in records.
+    /// The labels that all pods of the workload share. Empty in a [`Record`].
     pub labels: BTreeMap<String, String>,
 }
 
 /// A rule of a policy, or its default action.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DirectedRule {
-    /// The list of the policy that the rule is in.
+    /// Whether the rule is in the policy's ingress or egress list.
     pub direction: Side,
     /// The policy, and the rule's index.
     #[serde(flatten)]
     pub rule: RuleName,
 }
 
-/// What policies decide about a connection.
+/// The policy verdict for a connection, and the rules that produced it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Decision {
-    /// The verdict.
     pub verdict: Verdict,
     /// The deciding rule. `None` if no policy applies, or if the rule is not known.
     pub rule: Option<DirectedRule>,
     /// All rules that matched, at both ends.
     pub matched: Vec<DirectedRule>,
-    /// False if only the kernel's verdict is known, and not what policies decided.
+    /// False if only the kernel's verdict is known, and not the rules that produced it.
     pub is_explained: bool,
 }
 
@@ -155,14 +153,14 @@ impl Decision {
     }
 }
 
-/// The addresses of a connection at one point of its way.
+/// The protocol, addresses and ports of a connection, either before or after NAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tuple {
     /// The IP protocol number.
     pub protocol: u8,
-    /// For ICMP, the port is the identifier.
+    /// The client's address and port. For ICMP, the port is the identifier.
     pub client: SocketAddr,
-    /// For ICMP, the port is `type * 256 + code`.
+    /// The server's address and port. For ICMP, the port is `type * 256 + code`.
     pub server: SocketAddr,
 }
 
@@ -174,23 +172,23 @@ pub struct Record {
     pub original: Tuple,
     /// The addresses after the node's NAT.
     pub translated: Tuple,
-    /// The client and the server.
+    /// The indexes of the client and the server in [`FlowReport::parties`].
     pub parties: [usize; 2],
-    /// The decision.
+    /// An index into [`FlowReport::decisions`].
     pub decision: usize,
     /// The path to or from the other node.
     pub path: Option<Path>,
     /// True if the record comes from the log of denied packets, and not from conntrack.
     pub is_denial: bool,
-    /// `None` if the connection is older than the log.
+    /// The start time, or `None` if the connection is older than the log.
     pub start: Option<u64>,
-    /// `None` while the connection is open.
+    /// The end time, or `None` while the connection is open.
     pub end: Option<u64>,
     /// The IP bytes from the client and from the server.
     pub bytes: Option<[u64; 2]>,
 }
 
-/// A [`Record`] without field names, which would take most of an answer's memory.
+/// The wire format of a [`Record`]. It omits the field names, which would take up most of a response's memory.
 #[derive(Serialize, Deserialize)]
 struct RecordRow(
     u8,
@@ -226,7 +224,7 @@ impl From<RecordRow> for Record {
     }
 }
 
-/// Whether another node sees the same connections.
+/// Whether a connection involves another node, which then also logs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Crossing {
@@ -241,19 +239,18 @@ pub enum Crossing {
 /// The connections from one workload to one port of another, as one node saw them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sum {
-    /// The client and the server.
+    /// The indexes of the client and the server in [`FlowReport::parties`].
     pub parties: [usize; 2],
-    /// The decision.
+    /// An index into [`FlowReport::decisions`].
     pub decision: usize,
-    /// Whether another node counts them too.
+    /// Whether another node also counts these connections.
     pub crossing: Crossing,
     /// True if the servers have replied.
     pub is_answered: bool,
-    /// The addresses of the latest connection. All connections have its protocol and port.
+    /// The addresses of the latest connection. All connections in the sum have the same protocol and port.
     pub latest: ConnectionKey,
-    /// Some addresses of the end that is not a pod.
+    /// A sample of the addresses of the end that is not a pod.
     pub addresses: BTreeSet<IpAddr>,
-    /// The totals.
     pub totals: Totals,
 }
 
@@ -266,13 +263,13 @@ pub struct Totals {
     pub bytes_sent: u64,
     /// IP bytes from the servers.
     pub bytes_received: u64,
-    /// The start of the first connection.
+    /// The start time of the first connection.
     pub first: u64,
-    /// The last time at which one was open.
+    /// The last time at which any of the connections was open.
     pub last: u64,
 }
 
-/// What policies evaluate of a connection, apart from the client's port.
+/// The fields of a connection that policies match on, except for the client's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ConnectionKey {
     /// The IP protocol number.
@@ -286,11 +283,10 @@ pub struct ConnectionKey {
 /// What a node knows about a connection at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// The client and the server, with all their labels and without workloads.
+    /// The client and the server, each with all its labels. `workload` is not set.
     pub parties: [Party; 2],
-    /// The time from which each has had its address, or 0 if that is not known.
+    /// The times since which the client and the server have had their addresses, or 0 if unknown.
     pub since: [u64; 2],
-    /// What policies decide.
     pub decision: Decision,
     /// The path to or from the other node.
     pub path: Option<Path>,
@@ -301,7 +297,7 @@ pub struct Description {
 pub struct Evaluation {
     /// One decision for each connection.
     pub decisions: Vec<Decision>,
-    /// All rules whose use the flow log shows.
+    /// All rules whose matches can appear in the flow log.
     pub rules: Vec<DirectedRule>,
 }
 
@@ -312,7 +308,7 @@ pub struct FlowLogStatus {
     pub enabled: bool,
     /// True if the node records connections.
     pub active: bool,
-    /// Why it does not.
+    /// The reason why the node does not record connections.
     pub reason: Option<String>,
     /// The number of conntrack events that were lost.
     pub lost_events: u64,

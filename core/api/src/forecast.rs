@@ -1,4 +1,4 @@
-//! The JSON of what policies come to: what a change would do, what is wrong with rules, and who may talk to whom.
+//! The JSON output of policy analysis: the effect of a change, lint findings, and the graph of allowed connections.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,14 +8,14 @@ use tartan_model::{Name, NodeName, PodName};
 
 use crate::explain::{RuleName, Side, Verdict};
 
-/// Ends of connections that no policy tells apart.
+/// A group of pods, nodes or addresses that all policies treat alike.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartyGroup {
-    /// Their names, at most 20: `shop/web`, `node:n1`, or an address.
+    /// The names of up to 20 members, such as `shop/web`, `node:n1`, or an address.
     pub names: Vec<String>,
-    /// How many they are.
+    /// The total number of members.
     pub count: u64,
-    /// Their namespace, if all of them are pods of the same one.
+    /// The namespace, if all members are pods in the same one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
@@ -39,7 +39,7 @@ impl fmt::Display for GraphFocus {
     }
 }
 
-/// Connections that get another verdict.
+/// A set of connections whose verdict would change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerdictChange {
     /// The clients.
@@ -48,66 +48,64 @@ pub struct VerdictChange {
     pub to: PartyGroup,
     /// The protocol: `tcp`, `udp`, `sctp`, `icmp`, `icmpv6`, or its number.
     pub protocol: String,
-    /// The servers' ports, as `80` or `1-79`; none where the protocol has no ports.
+    /// The servers' ports, such as `80` or `1-79`. Empty if the protocol has no ports.
     pub ports: Vec<String>,
-    /// What becomes of them now.
+    /// The current verdict.
     pub before: Verdict,
-    /// What would.
+    /// The verdict after the change.
     pub after: Verdict,
-    /// The calls that are allowed now, if not all of them are, as `GET /api/**`.
+    /// The HTTP requests that are currently allowed, such as `GET /api/**`. Empty if requests are not restricted.
     #[serde(default)]
     pub calls_before: Vec<String>,
-    /// Those that would be.
+    /// The HTTP requests that would be allowed after the change.
     #[serde(default)]
     pub calls_after: Vec<String>,
-    /// The rule that would decide; none if no rule is about them.
+    /// The rule that would decide, or `None` if no rule matches these connections.
     pub rule: Option<RuleName>,
 }
 
-/// One end of a connection, as far as it is known.
+/// One end of a connection: its address, and the address's owner if that is known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     /// The pod that has the address now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodName>,
-    /// The node that has it.
+    /// The node that has the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeName>,
-    /// The address.
     pub address: IpAddr,
 }
 
-/// A living connection that would end.
+/// An established connection that a policy change would cut.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndingConnection {
-    /// Whose policies would deny it: of the client for egress, of the server for ingress.
+    /// Egress if the client's policies would deny the connection, ingress if the server's would.
     pub direction: Side,
     /// The client.
     pub from: End,
-    /// The server, behind all translation.
+    /// The server, after destination NAT.
     pub to: End,
     /// The protocol, as in [`VerdictChange::protocol`].
     pub protocol: String,
-    /// The client's port; none where the protocol has no ports.
+    /// The client's port, or `None` if the protocol has no ports.
     pub client_port: Option<u16>,
     /// The server's port.
     pub port: Option<u16>,
-    /// The rule that would deny it; none if no rule is about it.
+    /// The rule that would deny the connection, or `None` if no rule matches it.
     pub rule: Option<RuleName>,
 }
 
-/// A rule that does not do what it seems to.
+/// A lint finding: a rule that probably does not do what its author intended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LintRow {
-    /// What sort of finding it is, as in `RuleNeverDecides`.
+    /// A stable code for the kind of finding, such as `RuleNeverDecides`.
     pub code: String,
-    /// The rule.
     pub rule: RuleName,
-    /// What is wrong, and what to do.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
-/// Connections that are allowed.
+/// An edge of the policy graph: the allowed connections from one group to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GraphEdge {
     /// The clients.
@@ -118,7 +116,7 @@ pub struct GraphEdge {
     pub protocol: String,
     /// The servers' ports, as in [`VerdictChange::ports`].
     pub ports: Vec<String>,
-    /// The calls that are, if not all of them are, as in [`VerdictChange::calls_before`].
+    /// The allowed HTTP requests, as in [`VerdictChange::calls_before`]. Empty if requests are not restricted.
     #[serde(default)]
     pub calls: Vec<String>,
     /// True if no rule allows these connections: they are allowed only because nothing denies them.

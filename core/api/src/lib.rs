@@ -1,6 +1,7 @@
-//! Tartan's interfaces to other programs: CNI, the Docker and netavark drivers, the agent's socket, and the JSON of every command.
+//! Tartan's interfaces to other programs: CNI, the Docker and netavark drivers, the agent's socket, and the JSON output
+//! of every command.
 //!
-//! Field names here are stable.
+//! The JSON field names are a stable interface.
 
 mod bgp;
 pub mod capability;
@@ -22,7 +23,7 @@ pub mod verb;
 /// The version that every program of this release reports.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Returns what `--version` prints after the name of a program that was built from `commit`.
+/// Returns the text that `--version` prints after the program's name, for a build of `commit`.
 pub fn version_with_commit(commit: &str) -> String {
     format!("{VERSION} (commit {commit})")
 }

@@ -1,4 +1,4 @@
-//! What `tartan mesh` asks the agent: who is in the mesh, and which peers accept the passwords of this node.
+//! The agent's responses to `tartan mesh`: the members of the mesh, and which peers accept this node's passwords.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use tartan_model::NodeName;
 
-/// Answers [`Request::TestPasswords`](crate::rpc::Request::TestPasswords). The agent first reads its password file again. Then it
-/// shakes hands with every peer by each line of it, and does not use the keys.
+/// The response to [`Request::TestPasswords`](crate::rpc::Request::TestPasswords). The agent reloads its password file,
+/// and tries a handshake with every peer using each password. It discards the resulting keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordTest {
     /// The password file that the agent reads.
@@ -16,82 +16,77 @@ pub struct PasswordTest {
     pub peers: Vec<PasswordTestRow>,
 }
 
-/// What one peer accepts.
+/// The passwords that one peer accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordTestRow {
-    /// The peer.
     pub node: NodeName,
-    /// For each line of this node's file, the line of the peer's file that has the same password, counted from 1. Null
-    /// if the peer has it in none.
+    /// For each line of this node's password file, the number (from 1) of the line in the peer's file that has the same
+    /// password. `None` if the peer does not have that password.
     pub accepts: Vec<Option<u8>>,
-    /// Why the peer could not be asked.
     #[serde(default)]
     pub failure: Option<PasswordTestFailure>,
 }
 
-/// Why a peer could not be asked.
+/// The reason why a peer could not be tested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordTestFailure {
-    /// A stable word, as in `NoAnswer`.
+    /// A stable, machine-readable code, such as `NoAnswer`.
     pub code: String,
-    /// What is wrong, and what to do.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
-/// `tartan mesh status`: the nodes that share their state without a store.
+/// The output of `tartan mesh status`. A mesh is a set of nodes that share their state by gossip, without a store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStatus {
-    /// The id of the mesh: 32 hexadecimal digits.
+    /// The ID of the mesh: 32 hexadecimal digits.
     pub mesh: String,
-    /// The node that founded it.
+    /// The node that created the mesh.
     pub founder: NodeName,
-    /// When it did.
+    /// The time at which the mesh was created.
     pub founded: String,
-    /// Its nodes, this one included.
+    /// All nodes of the mesh, including this one.
     pub members: Vec<MeshMemberRow>,
 }
 
 /// A node of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshMemberRow {
-    /// The node.
     pub node: NodeName,
-    /// Where its agent receives gossip.
+    /// The address at which the node's agent receives gossip.
     pub address: Option<SocketAddr>,
-    /// Whether its agent lives.
     pub state: MeshMemberState,
-    /// Since when it is in this state.
+    /// The time at which the node entered `state`.
     pub since: String,
-    /// How many parts of the pods' address ranges it holds, of 4,096.
+    /// The node's share of the pod address ranges, which are divided into 4,096 parts.
     pub owned: u16,
-    /// How many of them its pods use.
+    /// The number of owned parts that the node's pods use.
     pub in_use: u16,
-    /// The outside address of the NAT router that keeps others from opening connections to it.
+    /// The public address of the NAT router, if the node is behind one that blocks incoming connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub behind_nat: Option<std::net::IpAddr>,
-    /// What to do about it, if anything.
+    /// A suggested action, if the node needs attention.
     #[serde(default)]
     pub advice: Option<String>,
 }
 
-/// What the others know of a node's agent.
+/// The state of a node's agent, as the other members see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MeshMemberState {
-    /// It answers.
+    /// The agent responds.
     Alive,
-    /// It has just missed an answer.
+    /// The agent has recently failed to respond.
     Suspect,
-    /// It does not answer.
+    /// The agent no longer responds.
     Dead,
-    /// It is not a member yet.
+    /// The node is not a member yet.
     Joining,
-    /// It was taken out of the mesh.
+    /// The node was removed from the mesh.
     Forgotten,
 }
 
 impl MeshMemberState {
-    /// All of them.
     pub const ALL: [MeshMemberState; 5] = [
         MeshMemberState::Alive,
         MeshMemberState::Suspect,
@@ -100,7 +95,7 @@ impl MeshMemberState {
         MeshMemberState::Forgotten,
     ];
 
-    /// The word in JSON and in metrics.
+    /// Returns the name used in JSON and in metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             MeshMemberState::Alive => "alive",

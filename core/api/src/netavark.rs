@@ -1,5 +1,6 @@
-//! The JSON between podman 5 and its network plugins
-//! (https://github.com/containers/netavark/blob/main/plugin-API.md), and the network that `podman run --network tartan` names.
+//! The JSON messages between podman 5 and its network plugins
+//! (https://github.com/containers/netavark/blob/main/plugin-API.md), and the definition of the network that
+//! `podman run --network tartan` uses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,70 +19,70 @@ use crate::cni::{Add, Added};
 use crate::container::{InterfaceOptions, OptionError, pod_named, valid_names};
 use crate::rpc::SOCKET;
 
-/// The driver's name in podman: that of the plugin's file.
+/// The driver's name in podman, which is also the plugin's file name.
 pub const DRIVER: &str = "tartan";
-/// The file of [`network_file`] in podman's folder of networks.
+/// The name under which [`network_file`] is stored in podman's network directory.
 pub const FILE: &str = "tartan.json";
-/// The version of the interface that the plugin speaks.
+/// The version of the netavark plugin API that the plugin implements.
 pub const API_VERSION: &str = "1.0.0";
 
-/// The id of the network `tartan`, the same on all machines. podman wants 64 hexadecimal digits.
+/// The ID of the network `tartan`, which is the same on all machines. podman requires 64 hexadecimal digits.
 const ID: &str = "24ace8731c1d2222a2b274f1585ceb30b334ab1b615e9ae900197cd23ae3d14b";
 
-/// Why a request of podman is refused.
+/// The reason why a request from podman is rejected.
 #[derive(Debug, Error)]
 pub enum PodmanError {
-    /// An option of a network that there is not.
+    /// The network has an unknown option.
     #[error(
         "--opt {0} is unknown; use network=NAME (the ClusterNetwork) or socket=PATH (the agent's socket)"
     )]
     Option(String),
-    /// A ClusterNetwork that cannot be.
+    /// The name of the ClusterNetwork is invalid.
     #[error("--opt network: {0}")]
     Network(NameError),
-    /// What a ClusterNetwork decides.
+    /// The flag sets something that only the ClusterNetwork may define.
     #[error("{flag} is not supported: {advice}")]
     NotServed {
-        /// What was typed.
+        /// The flag that the user passed to podman.
         flag: &'static str,
-        /// What to do instead.
+        /// The explanation or alternative to show to the user.
         advice: &'static str,
     },
-    /// An option of a container that is no label.
+    /// An option of the container's interface is unknown or invalid.
     #[error(transparent)]
     Label(#[from] OptionError),
-    /// A container without a name.
+    /// No pod name can be derived from the container's name or ID.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A MAC address of a group.
+    /// The requested MAC address is not a unicast address.
     #[error("{0} is not a valid MAC address for an interface")]
     Mac(Mac),
-    /// More ports than one container may have.
+    /// The container publishes too many ports.
     #[error("{0} ports are published, at most {MAX_HOST_PORTS} are allowed")]
     Ports(usize),
-    /// A port that cannot lead to a container.
+    /// A port mapping has an invalid host address, or its range extends beyond port 65535.
     #[error("port {port} of {host:?} cannot be published")]
     Port {
-        /// The node's port.
+        /// The first host port of the mapping.
         port: Port,
-        /// The node's address as it was given.
+        /// The host address, as podman sent it.
         host: String,
     },
 }
 
-/// A network as far as the plugin looks at it.
+/// The fields of a podman network that the plugin reads.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Network {
-    /// What `--opt` says.
+    /// The values of `--opt`.
     #[serde(default, deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
-    /// What `--subnet` says.
+    /// The values of `--subnet`.
     #[serde(default, deserialize_with = "nullable")]
     subnets: Vec<Value>,
-    /// What `--route` says.
+    /// The values of `--route`.
     #[serde(default, deserialize_with = "nullable")]
     routes: Vec<Value>,
-    /// What `--internal` says.
+    /// True if the network was created with `--internal`.
     #[serde(default)]
     internal: bool,
 }
@@ -89,61 +90,54 @@ pub struct Network {
 /// A container and its interface, the input of `setup` and `teardown`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Attachment {
-    /// The container.
     pub container_id: ContainerId,
-    /// Its name.
     #[serde(default)]
     pub container_name: String,
-    /// Ports of the node that lead to it.
+    /// The host ports to forward to the container.
     #[serde(default, deserialize_with = "nullable")]
     pub port_mappings: Vec<PortMapping>,
-    /// The network.
     pub network: Network,
-    /// The interface.
     pub network_options: Interface,
 }
 
 /// An interface as `podman run --network NETWORK:…` describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Interface {
-    /// Its name in the container.
+    /// The name of the interface inside the container.
     pub interface_name: IfName,
-    /// Other names of the container.
+    /// Additional DNS names of the container.
     #[serde(default, deserialize_with = "nullable")]
     pub aliases: Vec<String>,
-    /// Requested addresses. With podman's own IPAM they would be its choice, not a person's.
+    /// The addresses that the user requested. If podman's own IPAM were enabled, podman would fill these in itself.
     #[serde(default, deserialize_with = "nullable")]
     pub static_ips: Vec<IpAddr>,
     /// The requested MAC address.
     #[serde(default)]
     pub static_mac: Option<Mac>,
-    /// All other keys.
+    /// The remaining options, such as labels.
     #[serde(default, deserialize_with = "nullable")]
     pub options: BTreeMap<String, String>,
 }
 
-/// Ports of the node that lead to as many of a container.
+/// A range of host ports that is forwarded to an equally long range of container ports.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct PortMapping {
-    /// The container's first port.
     pub container_port: Port,
-    /// The node's first port.
     pub host_port: Port,
-    /// The node's address; all of them if it is empty.
+    /// The host address to publish on. Empty means all addresses.
     #[serde(default)]
     pub host_ip: String,
-    /// The protocol.
     pub protocol: Protocol,
-    /// How many ports; 0 is one, too.
+    /// The number of ports. 0 is treated as 1.
     #[serde(default)]
     pub range: u16,
 }
 
 impl Network {
-    /// The ClusterNetwork that its options choose.
+    /// Returns the name of the ClusterNetwork that the options select.
     ///
     /// # Errors
-    /// When there are other options, or it is no name.
+    /// Fails if an option is unknown or the name is invalid.
     pub fn cluster_network(&self) -> Result<NetworkName, PodmanError> {
         if let Some(other) = self.options.keys().find(|key| !["network", "socket"].contains(&key.as_str())) {
             return Err(PodmanError::Option(other.chars().take(64).collect()));
@@ -152,7 +146,7 @@ impl Network {
         name.parse().map_err(PodmanError::Network)
     }
 
-    /// The agent's socket.
+    /// Returns the path of the agent's socket.
     pub fn socket(&self) -> &str {
         self.options.get("socket").map_or(SOCKET, String::as_str)
     }
@@ -162,17 +156,18 @@ impl Network {
             (!self.subnets.is_empty(), "--subnet", "addresses come from the pools of the ClusterNetwork"),
             (!self.routes.is_empty(), "--route", "containers reach everything that their node reaches"),
         ];
-        match refused.into_iter().find(|(is_asked, ..)| *is_asked) {
+        match refused.into_iter().find(|(is_set, ..)| *is_set) {
             Some((_, flag, advice)) => Err(PodmanError::NotServed { flag, advice }),
             None => Ok(()),
         }
     }
 }
 
-/// Completes a new network for podman to keep. It turns podman's IPAM off, which would give the same addresses on each machine.
+/// Completes the definition of a new network, which podman then stores. Disables podman's IPAM, because it would assign
+/// the same addresses on every machine.
 ///
 /// # Errors
-/// When it asks for what a ClusterNetwork decides.
+/// Fails if an option is invalid, or sets something that only the ClusterNetwork may define.
 pub fn created(network: &Network, mut written: Map<String, Value>) -> Result<Value, PodmanError> {
     network.check()?;
     if network.internal && network.cluster_network()?.as_str() == "default" {
@@ -186,7 +181,8 @@ pub fn created(network: &Network, mut written: Map<String, Value>) -> Result<Val
     Ok(written.into())
 }
 
-/// The file by which podman knows the network `tartan`, which attaches containers to a ClusterNetwork by the agent with this socket.
+/// Returns the file that defines podman's network `tartan`. That network attaches containers to the ClusterNetwork
+/// `network`, through the agent at `socket`.
 pub fn network_file(network: &str, socket: &Path) -> String {
     let mut options = BTreeMap::from([("network", network.to_owned())]);
     if socket != Path::new(SOCKET) {
@@ -200,16 +196,16 @@ pub fn network_file(network: &str, socket: &Path) -> String {
 }
 
 impl Attachment {
-    /// The key of its interface in the agent.
+    /// Returns the key that identifies the interface in the agent.
     pub fn key(&self) -> AttachmentKey {
         let interface = self.network_options.interface_name.clone();
         AttachmentKey { container: self.container_id.clone(), interface }
     }
 
-    /// Builds the request to the agent; `netns` is the path of the container's network namespace.
+    /// Builds the ADD request for the agent. `netns` is the path of the container's network namespace.
     ///
     /// # Errors
-    /// When something that is asked for cannot be had.
+    /// Fails if the MAC address, an option, a name or a port mapping is invalid.
     pub fn add(&self, netns: &str) -> Result<Add, PodmanError> {
         let Interface { aliases, static_ips, static_mac, options, .. } = &self.network_options;
         if let Some(mac) = static_mac.filter(|mac| !mac.is_unicast()) {
@@ -224,12 +220,14 @@ impl Attachment {
             network: self.network.cluster_network()?,
             netns: netns.into(),
             labels,
-            // A runtime's GC removes what is in a list of that name, and knows nothing of podman's containers.
+            // Keep the container out of every CNI network list. A CNI runtime does not know podman's containers, so its
+            // GC would remove them.
             list: None,
             ips: static_ips.clone(),
             mac: *static_mac,
             uid: None,
-            // podman passes the ports to each network of a container, and its own internal networks ignore them too.
+            // podman passes the ports to every network of a container. Ignore them on an internal network, as podman's
+            // own drivers do.
             host_ports: if is_internal { Vec::new() } else { self.host_ports()? },
             bandwidth: Bandwidth::default(),
             container: Some(Container {
@@ -269,8 +267,8 @@ impl PortMapping {
     }
 }
 
-/// The answer of `setup` for an added interface. podman writes the name servers into the container's `resolv.conf`, or those of the
-/// host if there are none.
+/// Returns the response to `setup` for an added interface. podman writes the returned name servers into the container's
+/// `resolv.conf`. If there are none, it uses the host's.
 pub fn status(added: &Added) -> Value {
     let subnets: Vec<Value> =
         added.ips.iter().map(|ip| json!({"ipnet": ip.address, "gateway": ip.gateway})).collect();
@@ -286,8 +284,9 @@ pub fn status(added: &Added) -> Value {
 mod tests {
     use super::*;
 
-    /// What podman 5.4.2 writes for `podman run --name c1 -p 8080:80 --network net1:ip=…,mac=…,alias=al1,tartan.app=web`.
-    fn asked() -> Value {
+    /// Returns the request that podman 5.4.2 sends for
+    /// `podman run --name c1 -p 8080:80 --network net1:ip=…,mac=…,alias=al1,tartan.app=web`.
+    fn request() -> Value {
         json!({
             "container_id": "d269f6", "container_name": "my_web",
             "port_mappings": [
@@ -302,37 +301,37 @@ mod tests {
         })
     }
 
-    fn add(asked: &Value) -> Result<Value, String> {
-        let attachment: Attachment = serde_json::from_value(asked.clone()).unwrap();
+    fn add(request: &Value) -> Result<Value, String> {
+        let attachment: Attachment = serde_json::from_value(request.clone()).unwrap();
         attachment.add("/run/netns/x").map(|add| json!(add)).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn what_podman_asks_for_reaches_the_agent() {
+    fn podman_request_is_converted_to_an_add() {
         let expected = json!({
             "key": {"container": "d269f6", "interface": "eth0"}, "pod": "default/my-web", "network": "blue",
             "netns": "/run/netns/x", "labels": {"app": "web"}, "ips": ["10.99.0.9"], "mac": "02:42:aa:bb:cc:01",
             "host_ports": [{"protocol": "tcp", "port": 8080, "to": 80}],
             "container": {"runtime": "podman", "names": ["al1", "d269f6", "myhost"]},
         });
-        assert_eq!(add(&asked()).unwrap(), expected);
-        // The least that it says.
-        let mut least = asked();
-        least["port_mappings"] = Value::Null;
-        least["network"]["options"] = Value::Null;
-        least["network_options"] = json!({"interface_name": "eth0", "aliases": null, "static_ips": null,
+        assert_eq!(add(&request()).unwrap(), expected);
+        // A minimal request, in which the optional fields are null.
+        let mut minimal = request();
+        minimal["port_mappings"] = Value::Null;
+        minimal["network"]["options"] = Value::Null;
+        minimal["network_options"] = json!({"interface_name": "eth0", "aliases": null, "static_ips": null,
             "static_mac": null, "options": null});
-        let add = add(&least).unwrap();
+        let add = add(&minimal).unwrap();
         assert_eq!((&add["network"], &add["labels"]), (&json!("default"), &json!({})));
     }
 
     #[test]
-    fn a_range_of_ports_is_published_one_by_one() {
+    fn port_range_expands_to_single_ports() {
         let ports = |host_ip: &str, range: u16| {
-            let mut asked = asked();
-            asked["port_mappings"] = json!([{"container_port": 80, "host_ip": host_ip, "host_port": 65530,
+            let mut request = request();
+            request["port_mappings"] = json!([{"container_port": 80, "host_ip": host_ip, "host_port": 65530,
                 "protocol": "udp", "range": range}]);
-            add(&asked).map(|add| add["host_ports"].clone())
+            add(&request).map(|add| add["host_ports"].clone())
         };
         let port = |port: u16, to: u16| json!({"protocol": "udp", "address": "::1", "port": port, "to": to});
         assert_eq!(ports("::1", 2), Ok(json!([port(65530, 80), port(65531, 81)])));
@@ -342,11 +341,11 @@ mod tests {
     }
 
     #[test]
-    fn a_container_gets_nothing_else_than_it_asks_for() {
+    fn invalid_mac_and_options_are_rejected() {
         let refused = |pointer: &str, value: Value| {
-            let mut asked = asked();
-            *asked.pointer_mut(pointer).unwrap() = value;
-            add(&asked).unwrap_err()
+            let mut request = request();
+            *request.pointer_mut(pointer).unwrap() = value;
+            add(&request).unwrap_err()
         };
         let mac = refused("/network_options/static_mac", json!("01:00:5e:00:00:01"));
         assert_eq!(mac, "01:00:5e:00:00:01 is not a valid MAC address for an interface");
@@ -363,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn podman_chooses_no_addresses_of_a_network() {
+    fn create_disables_podman_ipam_and_rejects_unsupported_flags() {
         let network = json!({"name": "n", "id": "5770d2", "driver": "tartan", "created": "0001-01-01T00:00:00Z",
             "ipv6_enabled": false, "internal": false, "dns_enabled": true, "labels": {"team": "red"}});
         let mut expected = network.clone();
@@ -382,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_network_of_init_is_one_that_create_would_give() {
+    fn network_file_matches_the_output_of_create() {
         for socket in [SOCKET, "/run/x.sock"] {
             let file: Value = serde_json::from_str(&network_file("blue", Path::new(socket))).unwrap();
             assert_eq!(create(file.clone()).unwrap(), file);

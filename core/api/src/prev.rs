@@ -1,4 +1,4 @@
-//! The result of the plugins before this one in a chain, or of a whole chain.
+//! Parses CNI's `prevResult`: the result of the previous plugins in a chain, or of the whole chain.
 
 use std::net::IpAddr;
 
@@ -7,77 +7,66 @@ use serde_json::Value;
 use tartan_model::{Cidr, IfName, InterfaceAddress, Mac, Mtu};
 use thiserror::Error;
 
-/// A result: passed on as it is, so looked into only where it is about our interface.
+/// A CNI result. The plugin passes it on unchanged, and only parses the parts that concern its own interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct PrevResult {
-    /// Interfaces.
     #[serde(default)]
     pub interfaces: Option<Vec<Value>>,
-    /// Addresses, which name interfaces by position.
+    /// The addresses. Each refers to its interface by an index into `interfaces`.
     #[serde(default)]
     pub ips: Option<Vec<Value>>,
-    /// Routes.
     #[serde(default)]
     pub routes: Option<Vec<Value>>,
-    /// What names are resolved with.
     #[serde(default)]
     pub dns: Option<Dns>,
 }
 
-/// What a container resolves names with.
+/// A container's DNS resolver settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dns {
-    /// Addresses of name servers, best first.
+    /// The addresses of the name servers, in order of priority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nameservers: Vec<String>,
     /// The local domain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
-    /// Domains to search.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub search: Vec<String>,
-    /// Options of the resolver.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub options: Vec<String>,
 }
 
-/// What a result says of one interface.
+/// The configuration that a CNI result lists for one interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Listed {
-    /// Its MAC address.
     pub mac: Option<Mac>,
-    /// Its MTU in bytes; results have it since version 1.1.0.
+    /// The MTU in bytes. Results include it since CNI 1.1.0.
     pub mtu: Option<Mtu>,
-    /// Its addresses.
     pub addresses: Vec<InterfaceAddress>,
-    /// The container's routes, by whatever interface.
+    /// The container's routes, on all its interfaces.
     pub routes: Vec<ListedRoute>,
 }
 
-/// A route of a result.
+/// A route in a CNI result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedRoute {
-    /// The destination.
     pub dst: Cidr,
     /// The next hop.
     pub gw: Option<IpAddr>,
 }
 
-/// A result that does not tell what it must.
+/// An incomplete or malformed `prevResult`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PrevError {
-    /// The interface is not in it.
     #[error("prevResult lists no interface {0} of this container")]
     Missing(IfName),
-    /// A part of it cannot be read.
     #[error("prevResult: {part}[{position}] cannot be read: {reason}")]
     Part {
-        /// Which list.
+        /// The name of the list: `interfaces`, `ips` or `routes`.
         part: &'static str,
-        /// The position in it.
+        /// The index of the malformed entry.
         position: usize,
-        /// Why not.
         reason: String,
     },
 }
@@ -112,19 +101,19 @@ struct Route {
 }
 
 impl PrevResult {
-    /// The position of an interface of a container; None if it is not listed.
+    /// Returns the index of the interface `name` in the network namespace `sandbox`, or `None` if it is not listed.
     pub fn position(&self, name: &IfName, sandbox: &str) -> Option<usize> {
-        let is_it = |value: &Value| {
+        let is_match = |value: &Value| {
             Interface::deserialize(value)
                 .is_ok_and(|found| found.name == name.as_str() && found.sandbox == sandbox)
         };
-        self.interfaces.as_ref()?.iter().position(is_it)
+        self.interfaces.as_ref()?.iter().position(is_match)
     }
 
-    /// What is said of an interface of a container.
+    /// Returns the configuration that the result lists for the interface `name` in the network namespace `sandbox`.
     ///
     /// # Errors
-    /// When it is not listed, or what is said of it cannot be read.
+    /// Fails if the interface is not listed, or if an entry is malformed.
     pub fn listed(&self, name: &IfName, sandbox: &str) -> Result<Listed, PrevError> {
         let position = self.position(name, sandbox).ok_or_else(|| PrevError::Missing(name.clone()))?;
         let interface = self.interfaces.iter().flatten().nth(position);
@@ -136,7 +125,7 @@ impl PrevResult {
             mac: hardware.as_ref().and_then(|hardware| hardware.mac.parse().ok()),
             mtu: hardware.and_then(|hardware| hardware.mtu),
             addresses: ips.into_iter().filter(ours).map(|ip| ip.address).collect(),
-            // A destination with bits behind its length is none of ours.
+            // Skip destinations that have host bits set. Tartan never creates such routes.
             routes: routes
                 .into_iter()
                 .filter_map(|route| Some(ListedRoute { dst: route.dst.parse().ok()?, gw: route.gw }))
@@ -171,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_is_known_by_name_and_sandbox() {
+    fn interface_is_matched_by_name_and_sandbox() {
         let result = result(json!({
             "interfaces": [{"name": "eth0"}, {"name": "eth0", "sandbox": "/other"}, 7,
                 {"name": "eth0", "sandbox": "/pod", "mac": "02:00:00:00:00:02", "mtu": 1450}],
@@ -190,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn error_names_the_malformed_entry() {
         let eth0 = json!([{"name": "eth0", "sandbox": "/pod"}]);
         for (part, bad) in [("ips", json!([{"address": "10.0.0.300/8"}])), ("routes", json!([{"gw": "x"}]))] {
             let mut value = json!({"interfaces": eth0});

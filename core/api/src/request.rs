@@ -1,4 +1,5 @@
-//! What the CNI plugin asks the agent, and what the agent answers to an ADD. The drivers for Docker and podman ask the same.
+//! The CNI plugin's requests to the agent, and the agent's response to an ADD. The Docker and podman drivers send the
+//! same requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,78 +12,72 @@ use tartan_model::{
 
 use crate::prev::Listed;
 
-/// What the plugin asks the agent for an ADD. The namespace's descriptor goes beside it over the socket.
+/// A CNI ADD request. The file descriptor of the network namespace is sent with it over the socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Add {
-    /// The runtime's name for the interface.
+    /// The container ID and interface name that identify the attachment.
     pub key: AttachmentKey,
-    /// The pod.
     pub pod: PodName,
-    /// The network.
     pub network: NetworkName,
-    /// `CNI_NETNS`: the path that the runtime names the pod's namespace by, 4096 bytes at most.
+    /// The path of the pod's network namespace, from `CNI_NETNS`. At most 4096 bytes.
     pub netns: String,
-    /// Labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// The runtime's name for the network.
+    /// The name of the network in the runtime's CNI configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub list: Option<ListName>,
-    /// Addresses that the interface shall have, at most one a family.
+    /// The requested static addresses, at most one per IP family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ips: Vec<IpAddr>,
-    /// The MAC address that the interface shall have; the agent chooses one unless given.
+    /// The requested MAC address. If `None`, the agent chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
-    /// The pod's uid in Kubernetes, which distinguishes it from earlier pods of its name.
+    /// The pod's UID in Kubernetes, which distinguishes it from earlier pods with the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<String>,
-    /// Ports of the node that lead to the pod.
+    /// The host ports to forward to the pod.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<HostPort>,
-    /// Limits of the pod's traffic.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub bandwidth: Bandwidth,
-    /// The container, if its runtime asks without CNI.
+    /// Details of the container, if the request comes from the Docker or podman driver instead of CNI.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Container>,
 }
 
-/// What the plugin asks the agent for a CHECK. The namespace's descriptor goes beside it over the socket.
+/// A CNI CHECK request. The file descriptor of the network namespace is sent with it over the socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Check {
-    /// The runtime's name for the interface.
     pub key: AttachmentKey,
-    /// What the ADD's result says of it.
+    /// The expected configuration of the interface, from the result of the ADD.
     pub listed: Listed,
 }
 
-/// What the plugin asks the agent for a GC.
+/// A CNI GC request, which removes a network's stale interfaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Gc {
-    /// The runtime's name for the network.
+    /// The name of the network in the runtime's CNI configuration.
     pub list: ListName,
-    /// The interfaces of that network that stay.
+    /// The interfaces that are still in use and must be kept.
     pub valid: BTreeSet<AttachmentKey>,
 }
 
-/// What the plugin asks the agent for a DEL.
+/// A CNI DEL request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Del {
-    /// The runtime's name for the interface.
     pub key: AttachmentKey,
 }
 
-/// What the agent did for an ADD; the plugin turns it into a result of the runtime's version.
+/// The agent's response to an ADD. The plugin converts it to a result in the runtime's CNI version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Added {
-    /// The host's end.
+    /// The host side of the veth pair.
     pub host: Interface,
-    /// The container's end.
+    /// The container side of the veth pair.
     pub container: Interface,
     /// The pods' MTU in bytes.
     pub mtu: Mtu,
@@ -90,33 +85,28 @@ pub struct Added {
     pub ips: Vec<AddedIp>,
     /// The container's routes.
     pub routes: Vec<AddedRoute>,
-    /// Servers that find containers by name, if this node has some.
+    /// The DNS servers that resolve container names, if this node runs any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub name_servers: Vec<IpAddr>,
 }
 
-/// A link of an ADD's result.
+/// An interface in the result of an ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
-    /// Its name.
     pub name: IfName,
-    /// Its MAC address.
     pub mac: Mac,
 }
 
-/// An address of an ADD's result.
+/// An address in the result of an ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedIp {
-    /// The address.
     pub address: InterfaceAddress,
-    /// Its gateway.
     pub gateway: IpAddr,
 }
 
-/// A route of an ADD's result.
+/// A route in the result of an ADD.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedRoute {
-    /// The destination.
     pub dst: Cidr,
     /// The next hop.
     pub gw: IpAddr,

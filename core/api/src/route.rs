@@ -1,27 +1,26 @@
-//! The JSON of `tartan routes`.
+//! The JSON output of `tartan routes`.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, IfName};
 
-/// A row of `tartan routes`: one of our routes on this node.
+/// A row of `tartan routes`: one of Tartan's routes on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRow {
-    /// The destination.
     pub dst: Cidr,
-    /// The next hop; of several the first.
+    /// The gateway of the first next hop.
     pub via: Option<IpAddr>,
-    /// The link; of several the first.
+    /// The interface of the first next hop.
     pub dev: Option<IfName>,
-    /// What it is for: `peer NODE`, `pod NAMESPACE/NAME`, `block`, or `learned` if a routing protocol learned it.
+    /// The purpose of the route: `peer NODE`, `pod NAMESPACE/NAME`, `block`, or `learned` if it comes from a routing
+    /// protocol.
     pub purpose: String,
-    /// Whether it is in the kernel.
+    /// True if the route is in the kernel.
     pub installed: bool,
-    /// All next hops.
     #[serde(default)]
     pub next_hops: Vec<NextHopRow>,
-    /// Who a learned route comes from, each as `PROTOCOL PEER`.
+    /// The sources of a learned route, each formatted as `PROTOCOL PEER`.
     #[serde(default)]
     pub sources: Vec<String>,
 }
@@ -29,10 +28,8 @@ pub struct RouteRow {
 /// A next hop of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NextHopRow {
-    /// The router's address.
     pub gateway: IpAddr,
-    /// The link.
     pub dev: IfName,
-    /// Its share of the flows, relative to the other next hops.
+    /// This next hop's share of the flows, relative to the other next hops.
     pub weight: u8,
 }

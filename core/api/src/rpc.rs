@@ -1,4 +1,4 @@
-//! The agent's socket: one request and one answer a connection, each a line of JSON.
+//! The protocol of the agent's socket. Each connection carries one request and one response, each a line of JSON.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, NetworkName, NodeName};
@@ -9,209 +9,195 @@ use crate::explain::Explain;
 use crate::flows::{ConnectionKey, FlowQuery};
 use crate::request::{Add, Check, Del, Gc};
 
-/// Where the agent listens unless told otherwise.
+/// The default path of the agent's socket.
 pub const SOCKET: &str = "/run/tartan/tartand.sock";
-/// The longest request or answer: 16 MiB.
+/// Maximum size of a request or response: 16 MiB.
 pub const MAX_MESSAGE: usize = 16 << 20;
 
-/// A request.
+/// A request to the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// CNI ADD; carries the descriptor of the pod's network namespace. Answered by [`crate::cni::Added`].
+    /// CNI ADD, sent with the file descriptor of the pod's network namespace. Returns [`crate::cni::Added`].
     Add(Add),
-    /// CNI DEL. Answered by null.
+    /// CNI DEL. Returns null.
     Del(Del),
-    /// CNI CHECK; carries the descriptor of the pod's network namespace. Answered by null.
+    /// CNI CHECK, sent with the file descriptor of the pod's network namespace. Returns null.
     Check(Check),
-    /// CNI GC. Answered by null.
+    /// CNI GC. Returns null.
     Gc(Gc),
-    /// CNI STATUS: whether an ADD to this network could be served now. Answered by null.
-    Ready {
-        /// The network.
-        network: NetworkName,
-    },
-    /// Answered by [`crate::verb::Status`].
+    /// CNI STATUS: checks that an ADD to this network could succeed now. Returns null.
+    Ready { network: NetworkName },
+    /// Returns [`crate::verb::Status`].
     Status,
-    /// Answered by a list of [`crate::verb::NodeRow`].
+    /// Returns a list of [`crate::verb::NodeRow`].
     Nodes,
-    /// Answered by a list of [`crate::verb::PeerRow`].
+    /// Returns a list of [`crate::verb::PeerRow`].
     Peers,
-    /// Answered by a list of [`crate::verb::EndpointRow`].
+    /// Returns a list of [`crate::verb::EndpointRow`].
     Endpoints,
-    /// Answered by a list of [`crate::verb::ClusterEndpointRow`].
+    /// Returns a list of [`crate::verb::ClusterEndpointRow`].
     AllEndpoints,
-    /// Answered by a list of [`crate::verb::DeniedRow`].
+    /// Returns a list of [`crate::verb::DeniedRow`].
     Denied,
-    /// Reads the flow log. Answered by [`crate::flows::FlowReport`].
+    /// Reads the flow log. Returns [`crate::flows::FlowReport`].
     Flows(FlowQuery),
-    /// Evaluates the policies for many connections. Answered by [`crate::flows::Evaluation`].
+    /// Evaluates the policies for many connections. Returns [`crate::flows::Evaluation`].
     Evaluate {
-        /// Objects to assume, which are not written.
+        /// Objects to treat as applied. They are not written to the store.
         objects: Vec<Object>,
-        /// The connections.
         connections: Vec<ConnectionKey>,
     },
-    /// Probes every way to the peers, now. Answered by a list of [`crate::verb::CheckRow`].
+    /// Probes every path to the peers immediately. Returns a list of [`crate::verb::CheckRow`].
     Probe {
-        /// Only these peers; all if there is none.
+        /// The peers to probe. Empty means all peers.
         peers: Vec<NodeName>,
     },
-    /// What becomes of a connection, and why. Answered by [`crate::explain::Explanation`].
+    /// Explains the verdict for a connection. Returns [`crate::explain::Explanation`].
     Explain(Explain),
-    /// Like [`Request::Explain`], and sends a real packet from the client, which must be on this node.
+    /// Like [`Request::Explain`], but also sends a real packet from the client, which must be on this node.
     ExplainWithProbe(Explain),
-    /// Rules that do not do what they seem to. Answered by a list of [`crate::verb::LintRow`].
+    /// Finds probable mistakes in policy rules. Returns a list of [`crate::verb::LintRow`].
     Lint,
-    /// Who may talk to whom. Answered by a list of [`crate::verb::GraphEdge`].
+    /// Computes the graph of allowed connections. Returns a list of [`crate::verb::GraphEdge`].
     Graph,
-    /// Like [`Request::Graph`], but only the connections of some pods.
+    /// Like [`Request::Graph`], but limited to the connections of one pod or namespace.
     GraphOf(crate::verb::GraphFocus),
-    /// How many groups [`Request::Graph`] leaves out. Answered by a number.
+    /// Returns the number of groups of pods and addresses that [`Request::Graph`] omits because of its size limit.
     GroupsLeftOut,
-    /// The selectors in these objects that would match nothing. Answered by a list of [`crate::verb::LintRow`].
+    /// Finds the selectors in these objects that would match nothing. Returns a list of [`crate::verb::LintRow`].
     Unmatched {
-        /// The objects, which are not written.
+        /// The objects to check. They are not written to the store.
         objects: Vec<Object>,
     },
-    /// This node's living connections that staged policies would end. Answered by a list of [`crate::verb::EndingConnection`].
+    /// Finds this node's established connections that staged policies would cut. Returns a list of
+    /// [`crate::verb::EndingConnection`].
     Staged,
-    /// Answered by a list of [`crate::verb::IpamRow`].
+    /// Returns a list of [`crate::verb::IpamRow`].
     Ipam,
-    /// Answered by a list of [`crate::verb::RouteRow`].
+    /// Returns a list of [`crate::verb::RouteRow`].
     Routes,
-    /// Answered by a list of [`crate::verb::BgpPeerRow`].
+    /// Returns a list of [`crate::verb::BgpPeerRow`].
     BgpPeers,
-    /// Answered by a list of [`crate::verb::BgpRouteRow`].
+    /// Returns a list of [`crate::verb::BgpRouteRow`].
     BgpRoutes {
-        /// Only paths to this prefix and to its parts.
+        /// Limits the result to this prefix and the more specific prefixes within it.
         range: Option<Cidr>,
     },
-    /// Shakes hands with every peer by each password of this node, and keeps the keys in use. Answered by
-    /// [`crate::mesh::PasswordTest`], or by [`FailureCode::Invalid`] if the agent has no password file.
+    /// Tries a handshake with every peer using each of this node's passwords, without changing the keys in use. Returns
+    /// [`crate::mesh::PasswordTest`], or fails with [`FailureCode::Invalid`] if the agent has no password file.
     TestPasswords,
-    /// Answered by [`crate::mesh::MeshStatus`], or by [`FailureCode::Invalid`] if the cluster's state is in a store.
+    /// Returns [`crate::mesh::MeshStatus`], or fails with [`FailureCode::Invalid`] if the cluster uses a store instead
+    /// of a mesh.
     MeshStatus,
-    /// Has this node know other nodes of its mesh. Answered by null as soon as one of them is in the same mesh.
+    /// Connects this node to other mesh nodes. Returns null as soon as one of them is in the same mesh as this node.
     MeshConnect {
-        /// Where their agents receive gossip: `HOST[:PORT]` each.
+        /// The gossip addresses of the other nodes, each as `HOST[:PORT]`.
         contacts: Vec<String>,
-        /// Give up this node's own mesh if they are in another one. The agent starts again then, and answers
-        /// [`FailureCode::TryAgain`].
+        /// Leaves this node's current mesh if the contacts are in a different one. The agent then responds with
+        /// [`FailureCode::TryAgain`] and restarts.
         leave_mine: bool,
     },
-    /// Has the mesh forget a node, so that others can have its address blocks. Answered by [`crate::verb::Left`].
+    /// Removes a node from the mesh, so that other nodes can use its address blocks. Returns [`crate::verb::Left`].
     MeshForget {
-        /// Its name or id.
+        /// The node's name or ID.
         node: String,
-        /// Also if it lives.
+        /// Removes the node even if it is alive.
         force: bool,
     },
-    /// Answered by a list of [`crate::verb::MacRow`].
+    /// Returns a list of [`crate::verb::MacRow`].
     Macs,
-    /// What would be changed in the kernel, as if these objects were applied. Answered by [`crate::verb::Plan`].
-    Plan {
-        /// Objects to assume.
-        objects: Vec<Object>,
-    },
-    /// The `outages` of [`Request::Plan`] alone, which take much less time. Answered by a list of [`crate::verb::ConditionRow`].
-    Outages {
-        /// Objects to assume.
-        objects: Vec<Object>,
-    },
-    /// Write objects to the store. Answered by a list of [`crate::verb::Applied`].
-    Apply {
-        /// The objects.
-        objects: Vec<Object>,
-    },
-    /// Until every live agent has everything that is in the store now in its kernel. Answered by null.
+    /// Predicts the effect of applying these objects, without applying them. Returns [`crate::verb::Plan`].
+    Plan { objects: Vec<Object> },
+    /// Computes only the `outages` of [`Request::Plan`], which is much faster. Returns a list of
+    /// [`crate::verb::ConditionRow`].
+    Outages { objects: Vec<Object> },
+    /// Writes objects to the store. Returns a list of [`crate::verb::Applied`].
+    Apply { objects: Vec<Object> },
+    /// Waits until every live agent has applied the store's current contents to its kernel. Returns null.
     Wait,
-    /// Like [`Request::Wait`], but answered by the names of the nodes that are down and have not confirmed.
+    /// Like [`Request::Wait`], but returns the names of the nodes that have not confirmed because they are down.
     Confirm,
-    /// Answered by a list of [`Object`].
+    /// Reads objects of one kind. Returns a list of [`Object`].
     Get {
-        /// Which kind.
         kind: ObjectKind,
-        /// Only the one of this name, `NAMESPACE/NAME` if the kind lives in namespaces.
+        /// Selects a single object by name. Use `NAMESPACE/NAME` for namespaced kinds.
         name: Option<String>,
     },
-    /// Take an object out of the store. Answered by [`crate::verb::Applied`].
+    /// Deletes an object from the store. Returns [`crate::verb::Applied`].
     Delete {
-        /// Which kind.
         kind: ObjectKind,
-        /// Its name, `NAMESPACE/NAME` if the kind lives in namespaces.
+        /// The object's name. Use `NAMESPACE/NAME` for namespaced kinds.
         name: String,
     },
-    /// Take a node out of the cluster: its blocks, its entry and its name. Answered by [`crate::verb::Left`].
+    /// Removes a node from the cluster, releasing its address blocks, its store entry and its name. Returns
+    /// [`crate::verb::Left`].
     Leave(Leave),
-    /// Make no more networks in Docker until the agent starts again. Answered by null, once none is being made.
+    /// Stops the agent from creating Docker networks until it restarts. Returns null once no creation is in progress.
     StopMakingNetworks,
-    /// Start the agent again with its configuration as it is now. Answered by null, before it ends.
+    /// Restarts the agent, which reloads its configuration. Returns null before the agent exits.
     Restart,
 }
 
-/// Which node leaves, and how.
+/// The arguments of [`Request::Leave`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leave {
-    /// The name or id of a node whose agent is dead; the agent that is asked, unless given. That agent takes everything of
-    /// ours out of its kernel and ends.
+    /// The name or ID of a node whose agent is dead. If `None`, the agent that receives the request leaves: it removes
+    /// all of Tartan's state from its kernel and exits.
     pub node: Option<String>,
-    /// Also while pods are there: their interfaces are taken away.
+    /// Leaves even if the node still has pods. Their interfaces are removed.
     #[serde(default)]
     pub force: bool,
-    /// Also if the store does not take it.
+    /// Leaves even if the store cannot be updated.
     #[serde(default)]
     pub without_store: bool,
 }
 
-/// An answer: what was asked for, or why not.
+/// The agent's response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
-    /// What was asked for.
     Ok(serde_json::Value),
-    /// Why not.
     Error(Failure),
 }
 
-/// Why a request was not served.
+/// The error of a failed request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// What sort of failure it is.
     pub code: FailureCode,
-    /// What is wrong, where, and what to do, for a person; the first line says enough.
+    /// A description of the problem and how to fix it. The first line is a complete summary.
     pub message: String,
 }
 
-/// Sorts of failures, with the exit code of the command line and the code of the CNI plugin.
+/// The kinds of failure. Each maps to an exit code of the command line and to a CNI error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureCode {
-    /// The request is wrong.
     Invalid,
-    /// What was asked for is not there.
+    /// The requested item does not exist.
     NotFound,
-    /// It cannot be served now, but may be in a moment.
+    /// The failure is temporary, and a retry may succeed.
     TryAgain,
-    /// The store cannot be reached or refused.
+    /// The store is unreachable or rejected the operation.
     Store,
-    /// The kernel refused.
+    /// The kernel rejected an operation.
     Kernel,
-    /// Some node has not everything in its kernel yet.
+    /// At least one node has not yet applied the whole desired state to its kernel.
     NotSettled,
-    /// The kernel has not what a CHECK expects.
+    /// The kernel's state differs from what a CNI CHECK expects.
     Differs,
-    /// No interface can be added to the network, and those that it has do not carry traffic.
+    /// No interface can be added to the network, and its existing interfaces carry no traffic.
     Limited,
-    /// The agent is stopping, and has not begun with this.
+    /// The agent is shutting down and has not started to process the request.
     Stopping,
-    /// Somebody lives on what should go.
+    /// The item to remove is still in use.
     InUse,
 }
 
 impl FailureCode {
-    /// The exit code of the command line: 1 the answer is no, 2 wrong input, 3 agent or store cannot be reached.
+    /// Returns the exit code of the command line: 1 for a negative result, 2 for invalid input, and 3 if the agent or
+    /// store is unavailable.
     pub const fn exit_code(self) -> u8 {
         match self {
             FailureCode::Invalid => 2,
@@ -225,8 +211,8 @@ impl FailureCode {
         }
     }
 
-    /// The error code of the CNI plugin (specification, section 5: 3 container unknown, 7 invalid
-    /// configuration, 11 try again later, 51 limited connectivity, 100 and over are the plugin's own).
+    /// Returns the CNI error code (specification, section 5): 3 is container unknown, 7 invalid configuration, 11 try
+    /// again later, and 51 limited connectivity. Codes from 100 are specific to this plugin.
     pub const fn cni_code(self) -> u32 {
         match self {
             FailureCode::Invalid => 7,

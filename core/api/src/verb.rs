@@ -1,4 +1,4 @@
-//! The JSON of every verb. Times are RFC 3339 in UTC.
+//! The JSON output of the `tartan` commands. Times are in RFC 3339 format, in UTC.
 
 use std::collections::BTreeMap;
 
@@ -14,42 +14,39 @@ pub use crate::forecast::{End, EndingConnection, GraphEdge, GraphFocus, LintRow,
 pub use crate::route::{NextHopRow, RouteRow};
 use tartan_objects::object::ObjectKind;
 
-/// `tartan status`: this node.
+/// The output of `tartan status`: the state of this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// The node's name.
     pub node: NodeName,
-    /// Its stable id.
+    /// The node's stable ID.
     pub id: NodeId,
     /// The agent's version.
     pub version: String,
-    /// Whether everything wanted is in the kernel and pods can be added.
+    /// True if the kernel has the whole desired state and pods can be added.
     pub healthy: bool,
     /// The node's health state. `healthy` is true for a degraded node. Older agents do not report it.
     #[serde(default)]
     pub state: HealthState,
-    /// Why not.
+    /// The reasons why the node is unhealthy.
     pub reasons: Vec<String>,
-    /// What a person should know although this node is healthy, as of a peer that does not answer.
+    /// Problems that do not make this node unhealthy, such as a peer that does not answer.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// All of these, each with a stable code.
+    /// The entries of `reasons` and `warnings`, each with a stable code.
     #[serde(default)]
     pub conditions: Vec<ConditionRow>,
-    /// The store.
     pub store: StoreStatus,
-    /// The fabrics of its networks; `none` without a network.
+    /// The fabrics (`overlay` or `bgp`) of the node's networks, separated by commas, or `none` if it has no network.
     pub fabric: String,
-    /// The interface to the other nodes.
+    /// The interface that connects this node to the other nodes.
     pub uplink: Option<UplinkStatus>,
-    /// The other nodes.
     pub peers: PeerCount,
-    /// How many pod interfaces this node has.
+    /// The number of pod interfaces on this node.
     pub endpoints: usize,
-    /// What guards them.
+    /// The mechanism that stops pods from spoofing addresses.
     #[serde(default)]
     pub guards: Guards,
-    /// The same as tables name it: `bpf` or `nftables`.
+    /// The value of `guards` as table output shows it: `bpf` or `nftables`.
     #[serde(default)]
     pub guarded_by: String,
     /// The state of the flow cache. Older agents do not report it.
@@ -58,22 +55,21 @@ pub struct Status {
     /// The state of the flow log. Older agents have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<crate::flows::FlowLogStatus>,
-    /// How many policies are in force.
+    /// The number of enforced policies.
     pub policies: usize,
-    /// How many pod interfaces of other nodes it knows.
+    /// The number of known pod interfaces on other nodes.
     #[serde(default)]
     pub remote_endpoints: usize,
-    /// Where it answers questions for containers' names; nowhere if it does not.
+    /// The addresses of the agent's DNS server for container names. Empty if the server is not running.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub name_servers: Vec<std::net::IpAddr>,
-    /// The networks.
     pub networks: Vec<NetworkStatus>,
-    /// The last thing that went wrong, also if it is right again.
+    /// The most recent error, even if it has been resolved since.
     pub last_error: Option<String>,
-    /// When that happened.
+    /// The time of `last_error`.
     #[serde(default)]
     pub last_error_at: Option<String>,
-    /// When the agent was started.
+    /// The time at which the agent started.
     pub since: String,
 }
 
@@ -82,7 +78,7 @@ pub struct Status {
 pub struct FastPathStatus {
     /// True if the cache forwards packets.
     pub active: bool,
-    /// The reason why it is not active.
+    /// The reason why the cache is not active.
     pub reason: Option<String>,
     /// The number of packets that the cache forwarded.
     pub hits: u64,
@@ -98,24 +94,24 @@ pub struct FastPathStatus {
     pub skipped_links: Vec<IfName>,
 }
 
-/// Something that is not as it should be, or that a person should know.
+/// A problem or notice that the agent reports to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConditionRow {
-    /// What sort of condition it is, as in `PeerOnOtherLink`.
+    /// A stable code for the kind of condition, such as `PeerOnOtherLink`.
     pub code: String,
-    /// What is wrong, where, and what to do.
+    /// A description of the problem and how to fix it.
     pub message: String,
-    /// How many things it is about.
+    /// The number of affected items, such as peers or pods.
     pub count: u64,
 }
 
-/// What guards pods that are routed, and the node.
+/// The mechanism that enforces the anti-spoofing guards for routed pods and the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Guards {
     /// BPF programs.
     Programs,
-    /// Rules of nftables.
+    /// nftables rules.
     #[default]
     Rules,
 }
@@ -130,207 +126,198 @@ impl Guards {
     }
 }
 
-/// The store as `status` shows it.
+/// The state of the cluster's store, as `tartan status` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreStatus {
-    /// Which driver.
+    /// The name of the store driver.
     pub kind: String,
-    /// Whether it answers.
+    /// True if the store is reachable.
     pub connected: bool,
 }
 
-/// The uplink as `status` shows it.
+/// The interface that connects this node to the other nodes, as `tartan status` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UplinkStatus {
-    /// The interface.
     pub interface: IfName,
-    /// Its MTU in bytes.
+    /// The MTU in bytes.
     pub mtu: Mtu,
-    /// The node's addresses on it.
+    /// The node's addresses on the interface.
     pub addresses: Vec<InterfaceAddress>,
 }
 
-/// How many peers there are.
+/// The number of other nodes in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerCount {
-    /// Peers whose rows are all in the kernel and that are not known to be dead: they answer, or were not asked yet, their
-    /// agents live, and no keys are missing without which packets to them are dropped.
+    /// The number of peers whose path is fully installed in the kernel and that answer probes. A peer that has not been
+    /// probed yet counts if its agent is alive and no required encryption key is missing.
     pub up: usize,
-    /// All peers.
     pub total: usize,
 }
 
-/// A network as `status` shows it.
+/// A network, as `tartan status` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkStatus {
-    /// Its name.
     pub name: NetworkName,
-    /// How new pods are attached.
+    /// The attachment mode of new pods: routed or bridged.
     pub attachment: Attachment,
     /// The pods' MTU in bytes.
     pub mtu: Option<Mtu>,
-    /// The blocks that this node holds.
+    /// The address blocks that this node owns.
     pub blocks: Vec<Cidr>,
 }
 
 /// A row of `tartan nodes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRow {
-    /// Its name.
     pub name: NodeName,
-    /// Its stable id.
+    /// The node's stable ID.
     pub id: NodeId,
-    /// Its underlay addresses.
+    /// The node's underlay addresses.
     pub addresses: Vec<InterfaceAddress>,
-    /// Whether its agent renews its lease.
+    /// True if the node's agent keeps renewing its lease.
     pub alive: bool,
-    /// Whether it is the node that answers.
+    /// True for the node that answered the request.
     pub this: bool,
-    /// Its blocks.
+    /// The address blocks that the node owns.
     pub blocks: Vec<Cidr>,
-    /// The addresses that it calls pods of other nodes with, whatever the path: those that policies have to allow.
+    /// The source addresses that the node uses, on any path, to connect to pods on other nodes. Policies must allow
+    /// these addresses to admit the node.
     #[serde(default)]
     pub calls_pods_from: Vec<std::net::IpAddr>,
-    /// Its labels, by which BGPPeers select it.
+    /// The node's labels, which BGPPeer selectors match.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// The newest generation of object kinds that its agent understands.
+    /// The newest generation of object kinds that the node's agent understands.
     #[serde(default)]
     pub knows: u32,
     /// False if `alive` is unknown, because the store is unreachable.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub alive_known: bool,
-    /// The health that its agent has published.
+    /// The health state that the node's agent has published.
     #[serde(default)]
     pub state: HealthState,
-    /// Why it is unhealthy or degraded.
+    /// The reasons why the node is unhealthy or degraded.
     #[serde(default)]
     pub conditions: Vec<ConditionRow>,
 }
 
-const fn yes() -> bool {
+const fn default_true() -> bool {
     true
 }
 
 /// A row of `tartan peers`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PeerRow {
-    /// Its name.
     pub node: NodeName,
-    /// The address in use: on the link where the path is direct, else the tunnel's other end.
+    /// The peer's address in use: its on-link address for a direct path, otherwise the remote tunnel endpoint.
     pub address: Option<std::net::IpAddr>,
-    /// The path in use, where networks or families differ the worst of them; none if there is no way.
+    /// The path in use, or `None` if there is no path. If networks or IP families use different paths, this is the
+    /// worst one.
     pub path: Option<Path>,
-    /// The node that passes packets on to it, where the two do not reach each other.
+    /// The node that relays packets to the peer, if the two nodes cannot reach each other directly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<NodeName>,
-    /// Whether traffic to it is encrypted.
+    /// True if traffic to the peer is encrypted.
     pub sealed: bool,
-    /// By what.
+    /// The cipher that encrypts the traffic.
     #[serde(default)]
     pub cipher: Option<Cipher>,
-    /// The largest packet in bytes that the path carries.
+    /// The MTU of the path in bytes.
     pub mtu: Option<Mtu>,
-    /// Round trip in milliseconds; none while not measured.
+    /// The round-trip time in milliseconds, or `None` until it is measured.
     pub rtt_ms: Option<f64>,
-    /// What probes tell of the ways to it: of the worst, if there are several.
+    /// The result of probing the peer. If several paths are probed, this is the worst result.
     #[serde(default)]
     pub health: PeerHealth,
-    /// What is wrong with them, in words.
+    /// A description of the problem that the probes found.
     #[serde(default)]
     pub reason: Option<String>,
-    /// Since when the path is in use.
+    /// The time at which the current path was selected.
     pub since: Option<String>,
-    /// Why not a better path, or no path.
+    /// The better paths that cannot be used, each with the reason. If there is no path, this explains why.
     pub blocked: Vec<RejectedPathRow>,
-    /// The same as `blocked`, under the name that tables use.
+    /// A copy of `blocked`, under the name that table output uses.
     #[serde(default)]
     pub rejected_paths: Vec<RejectedPathRow>,
-    /// The same as `sealed`, under the name that tables use.
+    /// A copy of `sealed`, under the name that table output uses.
     #[serde(default)]
     pub encrypted: bool,
-    /// True if `health` is `works`, which tables call reachable.
+    /// True if `health` is `works`, which table output shows as "reachable".
     #[serde(default)]
     pub reachable: bool,
-    /// The fraction of recent probes without an answer, from 0 to 1; none while not measured.
+    /// The fraction of recent probes that got no reply, from 0 to 1. `None` until it is measured.
     #[serde(default)]
     pub loss: Option<f64>,
-    /// The largest pod packet in bytes that passes; none while not measured.
+    /// The measured path MTU for pod packets, in bytes. `None` until it is measured.
     #[serde(default)]
     pub path_mtu: Option<u16>,
-    /// Its blocks.
+    /// The address blocks that the peer owns.
     pub blocks: Vec<Cidr>,
 }
 
-/// A row of `tartan macs`: who has a MAC address in the segment over all nodes.
+/// A row of `tartan macs`: the owner of a MAC address in the layer 2 segment that spans all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MacRow {
-    /// The address.
     pub mac: Mac,
-    /// The name of the node that it is on, or its id if the node is not known.
+    /// The name of the node that has the MAC address, or the node's ID if the name is unknown.
     pub node: String,
-    /// The pod that has it; none if it is the node's own.
+    /// The pod that has the MAC address, or `None` if the address belongs to the node itself.
     pub pod: Option<PodName>,
-    /// Since when it is there.
+    /// The time at which the MAC address appeared on that node.
     pub since: Option<String>,
 }
 
-/// What probes tell of the way to a peer.
+/// The result of probing the path to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PeerHealth {
-    /// It answers.
+    /// The peer answers probes.
     Works,
-    /// It was not asked yet, or there is nothing to ask.
+    /// The peer has not been probed yet, or there is no path to probe.
     #[default]
     Unknown,
-    /// It answers small packets only.
+    /// The peer only answers small probes.
     LargePacketsLost,
-    /// It does not answer, while what it sends arrives.
+    /// The peer does not answer probes, but its own packets arrive here.
     OneWay,
-    /// It does not answer.
+    /// The peer does not answer probes.
     Dead,
 }
 
-/// A row of `tartan check connectivity`: one way to a peer.
+/// A row of `tartan check connectivity`: the probe results for one path to a peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CheckRow {
-    /// The peer.
     pub node: NodeName,
-    /// The network.
     pub network: NetworkName,
-    /// How its packets go.
     pub path: Path,
-    /// This node's own address.
+    /// The source address of the probes, on this node.
     pub local: std::net::IpAddr,
-    /// The peer's, which its kernel answers at.
+    /// The destination address of the probes. The peer's kernel answers them.
     pub remote: std::net::IpAddr,
-    /// The largest packet in bytes that should pass.
+    /// The expected MTU of the path in bytes.
     pub mtu: Mtu,
-    /// Round trip of a small packet in milliseconds.
+    /// The round-trip time of a small packet in milliseconds.
     pub small_ms: Option<f64>,
-    /// Round trip of a packet of `mtu` bytes in milliseconds.
+    /// The round-trip time of a packet of `mtu` bytes, in milliseconds.
     pub full_ms: Option<f64>,
-    /// The fraction of small probes without an answer, from 0 to 1.
+    /// The fraction of small probes that got no reply, from 0 to 1.
     #[serde(default)]
     pub loss: Option<f64>,
-    /// The largest packet in bytes that passed.
+    /// The size in bytes of the largest probe that got through.
     #[serde(default)]
     pub path_mtu: Option<u16>,
-    /// Whether pods' packets of every size pass.
+    /// True if pod packets of every size get through.
     pub ok: bool,
-    /// What is wrong.
+    /// A description of the problem, if there is one.
     pub reason: Option<String>,
 }
 
-/// A path that is not in use.
+/// A path to a peer that was considered but not selected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedPathRow {
-    /// Which.
     pub path: Path,
-    /// Why.
     pub reason: String,
-    /// A stable word for the reason.
+    /// A stable, machine-readable code for `reason`.
     #[serde(default)]
     pub code: String,
 }
@@ -338,36 +325,31 @@ pub struct RejectedPathRow {
 /// A row of `tartan endpoints`: a pod's interface on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRow {
-    /// The pod.
     pub pod: PodName,
-    /// The network.
     pub network: NetworkName,
-    /// Its addresses.
     pub addresses: Vec<std::net::IpAddr>,
     /// The pod's MAC address.
     pub mac: Mac,
-    /// How it is attached.
     pub attachment: Attachment,
-    /// The host's end.
+    /// The host side of the pod's veth pair.
     pub link: IfName,
-    /// The container.
     pub container: ContainerId,
-    /// The interface inside.
+    /// The name of the interface inside the container.
     pub interface: IfName,
-    /// Whether everything of it is in the kernel, and it is not shut.
+    /// True if the interface is fully configured in the kernel and has not been shut down.
     pub ready: bool,
-    /// Packets from it that were refused, by reason (see [`DeniedRow::reason`]).
+    /// The number of denied packets from the interface, by reason (see [`DeniedRow::reason`]).
     pub denied: BTreeMap<String, u64>,
-    /// Other names that containers find it by.
+    /// DNS aliases under which other containers can resolve this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<Name>,
-    /// Ports of the node that lead to it.
+    /// The node's ports that are forwarded to the pod.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<HostPort>,
     /// The node's name. Older agents do not report it.
     #[serde(default)]
     pub node: String,
-    /// The labels that policies select it by.
+    /// The labels that policy selectors match.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
 }
@@ -375,172 +357,163 @@ pub struct EndpointRow {
 /// A row of `tartan endpoints --all`: a pod's interface on any node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterEndpointRow {
-    /// The pod.
     pub pod: PodName,
-    /// The name of its node, or the ID if the node is not known.
+    /// The name of the pod's node, or the node's ID if the name is unknown.
     pub node: String,
-    /// The network.
     pub network: NetworkName,
-    /// Its addresses.
     pub addresses: Vec<std::net::IpAddr>,
-    /// The labels that policies select it by.
+    /// The labels that policy selectors match.
     pub labels: BTreeMap<String, String>,
-    /// The container.
     pub container: ContainerId,
-    /// The interface inside.
+    /// The name of the interface inside the container.
     pub interface: IfName,
 }
 
-/// A row of `tartan denied`: packets that the guards refused, by interface and reason, or that policies did, by connection.
-/// The counter of a guard goes a day after its last packet.
+/// A row of `tartan denied`. Packets that the anti-spoofing guards dropped are grouped by interface and reason, and
+/// packets that policies denied are grouped by connection. A guard's counter expires one day after its last packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeniedRow {
-    /// The pod that sent them, or opened the connection; none if it was somebody else, or if the pod is gone.
+    /// The pod that sent the packets or opened the connection. `None` if the sender is not a pod or no longer exists.
     pub pod: Option<PodName>,
-    /// The interface on the node that they came in by; of policies that of the pod that they are about or, if that is on
-    /// another node, of the pod at the other end; none if it is gone.
+    /// The host interface on which the packets arrived, or `None` if it no longer exists. For a policy denial, this is
+    /// the interface of the pod that the policy selects or, if that pod is on another node, of the pod at the other
+    /// end.
     pub link: Option<IfName>,
-    /// Why: `mac`, `ipv4`, `ipv6`, `arp`, `nd`, `ra`, `redirect`, `dhcp`, `tunnel`, `control` or `other`, and `policy`. Of calls
-    /// also `certificate`, if the client showed that of another service account than its own.
+    /// The reason. Guards report `mac`, `ipv4`, `ipv6`, `arp`, `nd`, `ra`, `redirect`, `dhcp`, `tunnel`, `control` or
+    /// `other`, and policies report `policy`. Proxies also report `certificate`, if the client presented the
+    /// certificate of another service account.
     pub reason: String,
-    /// How many packets. Of what policies refuse not more are logged than 100 a second in each direction, of all
-    /// connections together, after the first 100.
+    /// The number of denied packets. Policy denials are undercounted at high rates: after a burst of 100, the kernel
+    /// logs at most 100 packets per second in each direction, for all connections together.
     pub packets: u64,
-    /// How many bytes.
     pub bytes: u64,
-    /// The connection, where policies refused it.
+    /// The connection, if a policy denied it.
     #[serde(flatten, default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<DeniedConnection>,
 }
 
-/// A connection that policies refused.
+/// A connection that policies denied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeniedConnection {
-    /// Whose policies: of the client for egress, of the server for ingress.
+    /// Egress if the client's policies denied the connection, ingress if the server's did.
     pub direction: Side,
     /// The client.
     pub from: End,
-    /// The server, behind all translation.
+    /// The server, after destination NAT.
     pub to: End,
     /// The protocol: `tcp`, `udp`, `sctp`, `icmp`, `icmpv6`, or its number.
     pub protocol: String,
-    /// The server's port; none where the protocol has no ports.
+    /// The server's port, or `None` if the protocol has no ports.
     pub port: Option<u16>,
     /// The type of an ICMP or ICMPv6 message.
     pub icmp_type: Option<u8>,
-    /// The policy that refuses it, and its rule if one does; none if none does any more.
+    /// The policy that denies the connection, with the deciding rule if there is one. `None` if the current policies no
+    /// longer deny it.
     pub policy: Option<RuleName>,
-    /// Whether it is refused because no rule is about it.
+    /// True if the connection is denied by default, because no rule matches it.
     pub default: bool,
-    /// When the first of these packets was refused.
+    /// The time of the first denied packet.
     pub first: String,
-    /// When the last was.
+    /// The time of the last denied packet.
     pub last: String,
-    /// What the client asked for, if the server's proxy refused it; `packets` counts such requests.
+    /// The client's request, if the server's proxy denied it. [`DeniedRow::packets`] then counts requests.
     #[serde(default)]
     pub request: Option<DeniedRequest>,
 }
 
-/// What a proxy refused. All but the account is empty of a connection that is none of HTTP.
+/// A request that a proxy denied. For a connection that is not HTTP, all fields except `account` are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeniedRequest {
-    /// The method.
     pub method: String,
-    /// The path, without a query.
+    /// The URL path, without the query string.
     pub path: String,
-    /// The host that it was for.
     pub host: String,
     /// The service account that the client's certificate names, as `NAMESPACE/ACCOUNT`.
     pub account: Option<String>,
 }
 
-/// A row of `tartan ipam`: a block.
+/// A row of `tartan ipam`: an address block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpamRow {
-    /// The network.
     pub network: NetworkName,
-    /// The pool that the block is from.
+    /// The pool that contains the block.
     pub pool: Cidr,
-    /// The block.
     pub block: Cidr,
-    /// The name of its owner, or its id if the node is not known.
+    /// The name of the node that owns the block, or the node's ID if the name is unknown.
     pub node: String,
-    /// Addresses in use; known only for this node's blocks.
+    /// The number of addresses in use. Only known for this node's blocks.
     pub used: Option<u64>,
-    /// Addresses that pods can have, 2^64-1 at most.
+    /// The number of addresses that can be assigned to pods, capped at 2^64-1.
     pub capacity: u64,
 }
 
-/// `tartan plan`: what would be changed in this node's kernel, and for connections.
+/// The output of `tartan plan`: the predicted effect on this node's kernel and on connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The steps in order, as `+ row`, `~ row -> row`, `- row`.
+    /// The kernel changes in order, each formatted as `+ row`, `~ row -> row` or `- row`.
     pub steps: Vec<String>,
-    /// What cannot be done, and why.
+    /// The changes that cannot be made, each with the reason.
     pub notes: Vec<String>,
-    /// Connections that would get another verdict.
+    /// The connections whose verdict would change.
     #[serde(default)]
     pub verdicts: Vec<VerdictChange>,
-    /// This node's living connections that would end.
+    /// This node's established connections that would be cut.
     #[serde(default)]
     pub connections: Vec<EndingConnection>,
-    /// How many groups of connections were not compared, as there are too many.
+    /// The number of groups of pods and addresses that were not compared, because there are too many.
     #[serde(default)]
     pub left_out: u64,
-    /// The settings of networks that would change, as `network default: mtu 1450 -> 1300`.
+    /// The network settings that would change, such as `network default: mtu 1450 -> 1300`.
     #[serde(default)]
     pub changes: Vec<String>,
-    /// Traffic that would be cut although policies allow it, or that cannot be shown to go on.
+    /// Traffic that would or might be interrupted, although policies allow it.
     #[serde(default)]
     pub outages: Vec<ConditionRow>,
 }
 
-/// `tartan node leave`: what a node had and has no more.
+/// The output of `tartan node leave`: the resources that the node released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
-    /// The node, by its name, or by its id where no entry tells a name.
+    /// The node's name, or its ID if the store has no name for it.
     pub node: String,
-    /// The blocks that are free again.
+    /// The address blocks that were released.
     pub blocks: Vec<LeftBlock>,
-    /// The pods whose interfaces were taken away.
+    /// The pods whose interfaces were removed.
     pub pods: Vec<PodName>,
-    /// Why the store was not told; only where that was allowed.
+    /// The reason why the store was not updated. Only set if the user allowed leaving without the store.
     pub store: Option<String>,
-    /// What could not be taken out of the node's kernel, and why not.
+    /// The objects that could not be removed from the node's kernel, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stays: Vec<String>,
 }
 
-/// A block that a node gave back.
+/// An address block that a node released.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LeftBlock {
-    /// The network.
     pub network: NetworkName,
-    /// The block.
     pub block: Cidr,
 }
 
-/// `tartan uninstall --dry-run`: what would be done to this node.
+/// The output of `tartan uninstall --dry-run`: the changes that uninstalling would make on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UninstallPlan {
-    /// What there is of an agent.
     pub agent: AgentState,
-    /// The pods that lose their interface, as far as an agent tells.
+    /// The pods that would lose their interface, if the agent can report them.
     pub pods: Vec<String>,
-    /// What is done in the store, or why nothing can be.
+    /// A description of the change to the store, or the reason why the store cannot be changed.
     pub store: Option<String>,
-    /// What is taken out of the kernel, in this order; what goes with a link is not named.
+    /// The kernel objects to remove, in order. Objects that disappear with their link are not listed.
     pub kernel: Vec<String>,
-    /// Settings that are put back.
+    /// The sysctls to restore.
     pub settings: Vec<Setting>,
-    /// Files that are removed.
+    /// The files to remove.
     pub files: Vec<String>,
-    /// What stays, and why.
+    /// The items that would be kept, each with the reason.
     pub kept: Vec<String>,
 }
 
 impl UninstallPlan {
-    /// Whether there is nothing to do.
+    /// Returns true if there is nothing to uninstall.
     pub fn is_empty(&self) -> bool {
         self.agent == AgentState::Stopped
             && self.kernel.is_empty()
@@ -549,68 +522,62 @@ impl UninstallPlan {
     }
 }
 
-/// What there is of an agent on a node.
+/// The state of a node's agent before uninstalling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AgentState {
-    /// It runs and answers: it will leave the cluster and end.
+    /// The agent is running and responds. It will leave the cluster and exit.
     Running,
-    /// It runs and does not answer.
+    /// The agent is running but does not respond.
     Silent,
-    /// None runs.
+    /// No agent is running.
     Stopped,
 }
 
-/// A setting below `/proc/sys`.
+/// A sysctl that uninstalling restores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
-    /// Its path there.
+    /// The path relative to `/proc/sys`.
     pub key: String,
-    /// Its value before.
+    /// The value before uninstalling.
     pub now: String,
-    /// Its value afterwards: the one that it had before the first agent.
+    /// The value to restore, which the sysctl had before an agent first ran.
     pub then: String,
 }
 
-/// `tartan uninstall`: what was done.
+/// The output of `tartan uninstall`: the changes that were made.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Uninstalled {
-    /// What is gone.
     pub removed: Vec<String>,
-    /// The blocks that are free again.
+    /// The address blocks that were released.
     pub blocks: Vec<LeftBlock>,
-    /// Settings that have their old value.
+    /// The sysctls that were restored to their original values.
     pub restored: Vec<Setting>,
-    /// What stays, and why.
+    /// The items that were kept, each with the reason.
     pub kept: Vec<String>,
-    /// What could not be done, and why not.
+    /// The steps that failed, each with the reason.
     pub failed: Vec<String>,
 }
 
-/// What became of an object.
+/// The result of applying or deleting one object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// Its kind.
     pub kind: ObjectKind,
-    /// Its API version, where another one has a kind of this name; never of Kubernetes' own NetworkPolicy.
+    /// The API version, if another API has a kind with the same name. Never set for Kubernetes' own NetworkPolicy.
     #[serde(rename = "apiVersion", default, skip_serializing_if = "Option::is_none")]
     pub api_version: Option<String>,
-    /// Its name.
     pub name: String,
-    /// What was done.
     pub action: Action,
 }
 
-/// What `apply` and `delete` do to an object.
+/// The effect of `tartan apply` or `tartan delete` on an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
-    /// It was not there before.
     Created,
-    /// It was there and different.
+    /// The object existed and was updated.
     Configured,
-    /// It was there and the same.
+    /// The object already existed with the same content.
     Unchanged,
-    /// It is gone.
     Deleted,
 }

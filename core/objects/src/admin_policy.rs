@@ -1,5 +1,5 @@
 //! AdminNetworkPolicy and BaselineAdminNetworkPolicy of `policy.networking.k8s.io/v1alpha1`, the predecessors of
-//! ClusterNetworkPolicy. Both are read into its types.
+//! ClusterNetworkPolicy. Both are parsed into ClusterNetworkPolicy's types.
 
 mod peers;
 
@@ -19,16 +19,13 @@ const PORTS: &str = "a port must have exactly one of portNumber, portRange or na
 kind!(AdminNetworkPolicyKind { AdminNetworkPolicy });
 kind!(BaselineAdminNetworkPolicyKind { BaselineAdminNetworkPolicy });
 
-/// An AdminNetworkPolicy.
 pub type AdminNetworkPolicy = Resource<AdminNetworkPolicyKind, AdminPolicySpec, AdminPolicyVersion>;
-/// A BaselineAdminNetworkPolicy.
 pub type BaselineAdminNetworkPolicy =
     Resource<BaselineAdminNetworkPolicyKind, BaselinePolicySpec, AdminPolicyVersion>;
 
-/// The API version of both kinds.
+/// The API version of AdminNetworkPolicy and BaselineAdminNetworkPolicy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminPolicyVersion {
-    /// The first alpha.
     #[serde(rename = "policy.networking.k8s.io/v1alpha1")]
     V1alpha1,
 }

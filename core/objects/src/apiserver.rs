@@ -1,8 +1,9 @@
-//! The objects by which agents share their state in Kubernetes, and what they read of others there.
+//! The Kubernetes objects through which agents share their state, and parsers for the other objects that agents read
+//! from the API server.
 //!
-//! Those of Tartan are of `tartan.dev/v1alpha1` and live in no namespace. A [`NodeState`] and a [`NodeEndpoints`] are named as
-//! their Node, and only the agent of that node writes them. An [`AddressBlock`] is claimed by creating it. Each is owned by its
-//! Node, and goes with it.
+//! Tartan's objects are cluster-scoped and belong to `tartan.dev/v1alpha1`. A [`NodeState`] and a [`NodeEndpoints`]
+//! have the name of their Node, and only that node's agent writes them. A node claims an [`AddressBlock`] by creating
+//! it. Each object is owned by its Node, so Kubernetes deletes it together with the Node.
 
 mod block;
 mod closed;
@@ -25,43 +26,41 @@ pub use node::{KubeNode, KubeNodeSpec};
 pub use served::{closed_policy, read, read_pod};
 pub use state::{NodeState, NodeStateKind, NodeStateSpec};
 
-/// The label with the id of the node that an object is about. Copies of a machine find each other by it.
+/// The label with the ID of the node that an object describes. Cloned machines, which share an ID, detect each other by
+/// this label.
 pub const ID_LABEL: &str = "tartan.dev/node-id";
 
-/// The metadata of an object in Kubernetes. What only the API server writes is never sent.
+/// The metadata of a Kubernetes object. Fields that only the API server sets are not serialized.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct KubeMeta {
-    /// Its name.
     pub name: String,
-    /// Its namespace; empty if it lives in none.
+    /// Empty for a cluster-scoped object.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
     pub namespace: String,
-    /// Distinguishes it from earlier and later objects of this name.
+    /// Distinguishes the object from earlier and later objects with the same name.
     #[serde(skip_serializing)]
     pub uid: String,
-    /// Changes with every write. A write that names it fails if the object has changed since.
+    /// Changes with every write. A write that includes this version fails if the object has changed since.
     #[serde(rename = "resourceVersion", deserialize_with = "nullable", skip_serializing)]
     pub resource_version: String,
-    /// Counts the changes of what people want of it.
+    /// Increases with each change of the object's desired state (`spec`).
     #[serde(skip_serializing)]
     pub generation: i64,
-    /// When it was created, as RFC 3339.
+    /// The creation time, in RFC 3339 format.
     #[serde(deserialize_with = "nullable", skip_serializing)]
     pub creation_timestamp: String,
-    /// Its labels.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// What programs have noted about it.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// The objects that it goes with.
+    /// The object's owners. Kubernetes deletes the object when they are gone.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub owner_references: Vec<OwnerReference>,
 }
 
 impl KubeMeta {
-    /// The metadata of an object that goes with a Node.
+    /// Returns the metadata for an object that is owned by a Node.
     pub fn owned_by(node: &KubeMeta, name: String) -> KubeMeta {
         let owner = OwnerReference {
             api_version: "v1".into(),
@@ -72,78 +71,69 @@ impl KubeMeta {
         KubeMeta { name, owner_references: vec![owner], ..KubeMeta::default() }
     }
 
-    /// The same, about the node with this id.
+    /// Adds the label [`ID_LABEL`] with this node ID.
     #[must_use]
     pub fn about(mut self, id: NodeId) -> KubeMeta {
         self.labels.insert(ID_LABEL.into(), id.to_string());
         self
     }
 
-    /// The id of the node that it is about, if it says one.
+    /// Returns the node ID from the label [`ID_LABEL`], if it is present and valid.
     pub fn node_id(&self) -> Option<NodeId> {
         self.labels.get(ID_LABEL)?.parse().ok()
     }
 }
 
-/// An object that another one goes with.
+/// A reference to an object's owner, for Kubernetes' garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OwnerReference {
-    /// Its API version.
     pub api_version: String,
-    /// Its kind.
     pub kind: String,
-    /// Its name.
     pub name: String,
-    /// What distinguishes it from others of this name.
     pub uid: String,
 }
 
-/// What programs note in an object's status.
+/// The `status` of a Kubernetes object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KubeStatus {
-    /// What holds now.
     #[serde(deserialize_with = "nullable")]
     pub conditions: Vec<StatusCondition>,
 }
 
 impl KubeStatus {
-    /// The condition of this type.
+    /// Returns the status condition of this type.
     pub fn condition(&self, kind: &str) -> Option<&StatusCondition> {
         self.conditions.iter().find(|condition| condition.kind == kind)
     }
 }
 
-/// One condition (Kubernetes API conventions, "Typical status properties").
+/// A status condition (Kubernetes API conventions, "Typical status properties").
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusCondition {
-    /// What it is about.
+    /// The condition's type, such as `Ready`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Whether that holds.
     pub status: Truth,
-    /// Why, as a word for programs.
+    /// A machine-readable reason for the status.
     pub reason: String,
-    /// Why, in words for people.
+    /// A human-readable explanation of the status.
     pub message: String,
-    /// When the status changed last, as RFC 3339.
+    /// The time of the last status change, in RFC 3339 format.
     #[serde(deserialize_with = "nullable")]
     pub last_transition_time: String,
-    /// The generation of the object that it is about.
+    /// The object's `metadata.generation` that the condition is based on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
 }
 
-/// Whether something holds.
+/// The `status` of a condition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Truth {
-    /// It does.
     True,
-    /// It does not.
     False,
-    /// Nobody knows.
     #[default]
     Unknown,
 }

@@ -8,25 +8,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::secret::PasswordSource;
 
-/// The most routers outside that nodes exchange routes with.
+/// Maximum number of external routers that nodes peer with.
 pub const MAX_BGP_PEERS: usize = 64;
 
-/// How nodes speak BGP.
+/// The BGP settings of a network's nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Bgp {
     /// The autonomous system (AS) of the nodes. Default: 64512.
-    #[serde(default = "Bgp::usual_as")]
+    #[serde(default = "Bgp::default_as")]
     pub as_number: NonZeroU32,
     /// Whether nodes use BFD to detect that another node is down or unreachable. Default: `true`.
-    #[serde(default = "Bgp::usual_bfd")]
+    #[serde(default = "Bgp::default_bfd")]
     pub bfd: bool,
     /// Up to 64 routers outside the cluster that every node exchanges routes with. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<BgpRouter>,
 }
 
-/// A router outside of the cluster.
+/// A BGP router outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BgpRouter {
@@ -36,7 +36,7 @@ pub struct BgpRouter {
     pub as_number: NonZeroU32,
     /// The maximum number of prefixes that the router may announce. If it announces more, its session is closed for a
     /// minute and none of its routes are used. Default: 1000.
-    #[serde(default = "BgpRouter::usual_max_prefixes")]
+    #[serde(default = "BgpRouter::default_max_prefixes")]
     pub max_prefixes: u32,
     /// `{secretKeyRef: {name, key}}`: a file on each node with the password for TCP MD5, RFC 2385
     /// (docs/guides/bgp.md#passwords-and-ttl-security). Default: none.
@@ -55,45 +55,45 @@ pub struct BgpRouter {
     pub bfd: bool,
 }
 
-/// What one autonomous system is to another (RFC 9234), by the words of FRR.
+/// The role of an autonomous system towards its BGP peer (RFC 9234). The names follow FRR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BgpRole {
-    /// It leads the other one to everybody.
+    /// Provides transit to the peer.
     Provider,
-    /// It is led to everybody by the other one.
+    /// Receives transit from the peer.
     Customer,
-    /// Each leads the other to itself and to its own customers.
+    /// Exchanges only its own and its customers' routes with the peer.
     Peer,
-    /// It passes on the routes of its clients to each other.
+    /// A route server, which redistributes routes among its clients.
     RsServer,
-    /// It is a client of the other one, a route server.
+    /// A client of the peer, which is a route server.
     RsClient,
 }
 
 impl Bgp {
-    fn usual_as() -> NonZeroU32 {
+    fn default_as() -> NonZeroU32 {
         const { NonZeroU32::new(64512).unwrap() }
     }
 
-    fn usual_bfd() -> bool {
+    fn default_bfd() -> bool {
         true
     }
 }
 
 impl Default for Bgp {
     fn default() -> Self {
-        Bgp { as_number: Self::usual_as(), bfd: Self::usual_bfd(), peers: Vec::new() }
+        Bgp { as_number: Self::default_as(), bfd: Self::default_bfd(), peers: Vec::new() }
     }
 }
 
 impl BgpRouter {
-    /// A router of this autonomous system, which is not 0.
+    /// Returns a router with default settings, or `None` if `as_number` is 0.
     pub fn new(address: IpAddr, as_number: u32) -> Option<BgpRouter> {
         Some(BgpRouter {
             address,
             as_number: NonZeroU32::new(as_number)?,
-            max_prefixes: Self::usual_max_prefixes(),
+            max_prefixes: Self::default_max_prefixes(),
             password: None,
             ttl_security: false,
             local_role: None,
@@ -101,13 +101,13 @@ impl BgpRouter {
         })
     }
 
-    fn usual_max_prefixes() -> u32 {
+    fn default_max_prefixes() -> u32 {
         1000
     }
 }
 
 impl BgpRole {
-    /// Returns what the other autonomous system is to this one.
+    /// Returns the role that the peer must have.
     pub fn counterpart(self) -> BgpRole {
         match self {
             BgpRole::Provider => BgpRole::Customer,

@@ -1,5 +1,5 @@
-//! Objects of Calico's API: `projectcalico.org/v3`, which Calico stores in Kubernetes as `crd.projectcalico.org/v1`. Whole
-//! objects of a cluster are taken.
+//! Objects of Calico's API, `projectcalico.org/v3`, which Calico stores in Kubernetes as `crd.projectcalico.org/v1`.
+//! Complete objects that were exported from a cluster are accepted.
 
 mod addresses;
 mod check;
@@ -64,15 +64,15 @@ pub use rule::{
 pub use tier::{Tier, TierKind, TierSpec};
 pub use value::{AsNumber, CommunityValue, ObjectSelector, PeerAddress, RestartTime, ValueError};
 
-/// The API version of these kinds.
+/// The API version of Calico's kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CalicoVersion {
-    /// The third, also under the name that it has in Kubernetes.
+    /// Also accepts the name under which Kubernetes stores the objects.
     #[serde(rename = "projectcalico.org/v3", alias = "crd.projectcalico.org/v1")]
     V3,
 }
 
-/// An object that lives in no namespace.
+/// A cluster-scoped object with kind `K`, spec `S` and API version `V`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     rename_all = "camelCase",
@@ -80,17 +80,13 @@ pub enum CalicoVersion {
     bound(deserialize = "K: Deserialize<'de>, S: Deserialize<'de>, V: Deserialize<'de>")
 )]
 pub struct Resource<K, S, V = CalicoVersion> {
-    /// The version of its API.
     pub api_version: V,
-    /// Its kind.
     pub kind: K,
-    /// Its name and labels.
     pub metadata: ClusterMeta,
-    /// What it says.
     pub spec: S,
 }
 
-/// An object that lives in a namespace.
+/// A namespaced object with kind `K`, spec `S` and API version `V`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     rename_all = "camelCase",
@@ -98,13 +94,9 @@ pub struct Resource<K, S, V = CalicoVersion> {
     bound(deserialize = "K: Deserialize<'de>, S: Deserialize<'de>, V: Deserialize<'de>")
 )]
 pub struct NamespacedResource<K, S, V = CalicoVersion> {
-    /// The version of its API.
     pub api_version: V,
-    /// Its kind.
     pub kind: K,
-    /// Its name, namespace and labels.
     pub metadata: ObjectMeta,
-    /// What it says.
     pub spec: S,
 }
 
@@ -120,9 +112,9 @@ struct Written<K, S, V, M> {
     api_version: V,
     kind: K,
     metadata: M,
-    /// Nothing is as much as an empty one.
+    /// A missing or `null` spec is parsed as an empty one.
     spec: OrEmpty<S>,
-    /// What servers note.
+    /// Ignored. API servers add this field.
     #[serde(default, rename = "status")]
     _status: Ignored,
 }
@@ -141,13 +133,11 @@ impl<K, S, V> From<Written<K, S, V, ObjectMeta>> for NamespacedResource<K, S, V>
     }
 }
 
-/// Defines the type of `kind` for the objects of one kind.
+/// Defines the type of an object's `kind` field: an enum that accepts only one value.
 macro_rules! kind {
     ($name:ident { $kind:ident }) => {
-        /// The one kind.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
         pub enum $name {
-            /// This one.
             $kind,
         }
     };

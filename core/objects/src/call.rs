@@ -1,4 +1,5 @@
-//! Calls that proxies see within connections: what rules ask about them, and requests as people write them.
+//! HTTP requests that proxies check against policy: the match conditions of rules, and the syntax in which users write
+//! a request.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,47 +10,47 @@ use thiserror::Error;
 use crate::calico::{HttpMatch, HttpPath};
 use crate::label::shorten;
 
-/// What a rule asks about a request of HTTP. All of it has to fit, and the default fits every request.
+/// A rule's conditions on an HTTP request. All conditions must match, and the default matches every request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallMatch {
-    /// Its method, such as `GET`.
+    /// Conditions on the method, such as `GET`.
     pub methods: TextMatch,
-    /// Its path, without a query.
+    /// Conditions on the path, without the query string.
     pub paths: TextMatch,
-    /// The host that it is for.
+    /// Conditions on the request's host.
     pub hosts: TextMatch,
-    /// Whether the rule also asks about something that only Istio's own filter sees, such as a token.
+    /// True if the rule also has a condition that only Istio's own filter can evaluate, such as one on a token.
     pub is_left_to_istio: bool,
 }
 
-/// What a text has to be.
+/// Match conditions for a string.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TextMatch {
-    /// One of these; anything if there is none.
+    /// The string must match one of these patterns, unless the list is empty.
     pub any_of: Vec<Pattern>,
-    /// None of these.
+    /// The string must not match any of these patterns.
     pub none_of: Vec<Pattern>,
 }
 
 /// A pattern for methods, paths and hosts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pattern {
-    /// This text.
+    /// Matches exactly this string.
     Exact(String),
-    /// This path and everything below it, as Calico means a prefix: `/pub` does not fit `/public`.
+    /// Matches this path and all paths below it, like Calico's `prefix`: `/pub` does not match `/public`.
     Prefix(String),
-    /// Every text that begins so.
+    /// Matches strings that start with this prefix.
     Begins(String),
-    /// Every text that ends so.
+    /// Matches strings that end with this suffix.
     Ends(String),
-    /// A path in which `{*}` stands for one segment, and `{**}` for one or more.
+    /// A path template, in which `{*}` matches one segment and `{**}` matches one or more.
     Template(String),
-    /// Every text but an empty one.
+    /// Matches any non-empty string.
     Any,
 }
 
 impl TextMatch {
-    /// Whether it fits every text.
+    /// Returns true if there are no conditions, so that every string matches.
     pub fn is_any(&self) -> bool {
         self.any_of.is_empty() && self.none_of.is_empty()
     }
@@ -74,19 +75,19 @@ impl From<&HttpMatch> for CallMatch {
     }
 }
 
-/// A request of HTTP, written `METHOD PATH` or `METHOD HOST/PATH`.
+/// An HTTP request, written as `METHOD PATH` or `METHOD HOST/PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct HttpRequest {
-    /// Its method. `GET` and `get` are two.
+    /// The method. Its case is preserved.
     pub method: String,
-    /// Its path, with the query if it has one.
+    /// The path, including any query string.
     pub path: String,
-    /// The host that it is for; empty if that is not known.
+    /// The request's host, or empty if unknown.
     pub host: String,
 }
 
-/// A text that is no request.
+/// The error for a string that is not a valid [`HttpRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not an HTTP request: write METHOD PATH, as in \"GET /api\" or \"GET example.com/api\"")]
 pub struct NoRequest(String);
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_a_method_and_a_path() {
+    fn requests_parse_into_method_host_and_path() {
         let parts = |text: &str| {
             let request: HttpRequest = text.parse().unwrap();
             assert_eq!(request.to_string(), text);
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_calico_writes_of_requests_is_a_match() {
+    fn calico_http_conditions_convert_to_patterns() {
         let json = r#"{"methods": ["GET", "*"], "paths": [{"exact": "/a"}, {"prefix": "/b"}]}"#;
         let calls = CallMatch::from(&serde_json::from_str::<HttpMatch>(json).unwrap());
         assert_eq!(calls.methods.any_of, [Pattern::Exact("GET".into()), Pattern::Any]);

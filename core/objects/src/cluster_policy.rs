@@ -1,7 +1,7 @@
-//! ClusterNetworkPolicy of `policy.networking.k8s.io/v1alpha2`: Kubernetes' policies of the whole cluster.
+//! ClusterNetworkPolicy of `policy.networking.k8s.io/v1alpha2`: Kubernetes' cluster-wide network policy.
 //!
-//! An API server drops the keys that its definition lacks. So a peer or a protocol in which nothing is left comes from a newer
-//! definition, and is kept as `Unknown`: a rule with it fails closed, as the API wants it.
+//! The API server drops keys that are not in the installed CRD. An empty peer or protocol was therefore written for a
+//! newer CRD, and is parsed as `Unknown`. A rule that contains one fails closed, as the API specification requires.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::Cidr;
@@ -13,9 +13,9 @@ use crate::meta::nullable;
 use crate::policy::{PolicyPort, Ports, Protocol};
 use crate::written::unless_empty;
 
-/// The greatest priority.
+/// Maximum value of `priority`.
 pub(crate) const MAX_PRIORITY: u16 = 1000;
-/// What rules may name.
+/// The error message for an invalid or unsupported peer.
 const PEERS: &str = "a peer must have exactly one of namespaces, pods or (in egress rules) networks or nodes; rules by DNS \
      name (domainNames) are not supported yet";
 const PROTOCOLS: &str = "a protocol must be one of tcp, udp or sctp with a destinationPort, or destinationNamedPort, and a range must not \
@@ -24,102 +24,90 @@ const NO_PEERS: &str = "a rule needs at least one peer; to match all pods, write
 
 kind!(ClusterNetworkPolicyKind { ClusterNetworkPolicy });
 
-/// A ClusterNetworkPolicy.
 pub type ClusterNetworkPolicy = Resource<ClusterNetworkPolicyKind, ClusterPolicySpec, ClusterPolicyVersion>;
 
-/// The one API version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterPolicyVersion {
-    /// The second alpha.
     #[serde(rename = "policy.networking.k8s.io/v1alpha2")]
     V1alpha2,
 }
 
-/// What is wrong with a ClusterNetworkPolicy.
+/// The reason why a ClusterNetworkPolicy is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ClusterPolicyError {
-    /// A priority out of range.
     #[error("priority {0} is out of range: write 0 to {MAX_PRIORITY}")]
     Priority(u16),
-    /// A subject that says nothing, or too much.
     #[error("a subject must have either namespaces or pods")]
     Subject,
 }
 
-/// What the policy says. The first rule that matches a connection decides.
+/// The `spec` of a ClusterNetworkPolicy. The first rule that matches a connection decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenSpec", into = "WrittenSpec")]
 pub struct ClusterPolicySpec {
-    /// Whether it is asked before the policies of namespaces, or behind them.
+    /// Whether the policy is evaluated before or after namespaced NetworkPolicies.
     pub tier: ClusterTier,
-    /// Its place among the policies of its tier, 0 to 1000.
+    /// The evaluation order within the tier, from 0 (first) to 1000.
     pub priority: u16,
-    /// The pods that it is about.
+    /// The pods that the policy applies to.
     pub subject: ClusterSubject,
-    /// Rules for connections to them.
+    /// Rules for connections to the selected pods.
     pub ingress: Vec<ClusterRule>,
-    /// Rules for connections that they open.
+    /// Rules for connections that the selected pods open.
     pub egress: Vec<ClusterRule>,
 }
 
-/// When policies are asked.
+/// The stage at which a ClusterNetworkPolicy is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ClusterTier {
-    /// Before those of namespaces.
+    /// Evaluated before namespaced NetworkPolicies.
     Admin,
-    /// About pods that no NetworkPolicy isolates.
+    /// Evaluated only for pods that no NetworkPolicy isolates.
     Baseline,
 }
 
-/// Some pods of the cluster, without those on their node's network.
+/// A selection of pods. It never includes pods that use the host network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenSubject", into = "WrittenSubject")]
 pub enum ClusterSubject {
-    /// All of these namespaces.
+    /// All pods in the selected namespaces.
     Namespaces(LabelSelector),
-    /// Some of these namespaces.
-    Pods {
-        /// The namespaces.
-        namespaces: LabelSelector,
-        /// The pods.
-        pods: LabelSelector,
-    },
+    /// The selected pods in the selected namespaces.
+    Pods { namespaces: LabelSelector, pods: LabelSelector },
 }
 
-/// A rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterRule {
-    /// What people call it; may be empty.
+    /// The rule's name, which may be empty.
     pub name: String,
-    /// What it does with connections that it matches: `Allow` (written `Accept`), `Deny` or `Pass`.
+    /// The action for matching connections: `Allow` (written `Accept`), `Deny` or `Pass`.
     pub action: RuleAction,
-    /// Who may be at the other end: one of these.
+    /// The other end of the connection must match one of these peers.
     pub peers: Vec<ClusterPeer>,
-    /// The protocols and ports that are called; all if there is none.
+    /// The protocols and destination ports. An empty list matches all.
     pub protocols: Vec<ClusterProtocol>,
 }
 
-/// Who is at the other end.
+/// The other end of a connection that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterPeer {
-    /// Some pods.
+    /// Pods that are selected by labels.
     Subject(ClusterSubject),
-    /// Addresses, also those of pods; only as servers.
+    /// Address ranges, which also match pods' addresses. Only valid in egress rules.
     Networks(Vec<Cidr>),
-    /// The nodes with these labels, at any of their addresses; only as servers.
+    /// All addresses of the nodes with these labels. Only valid in egress rules.
     Nodes(LabelSelector),
-    /// Something that this release does not know.
+    /// A kind of peer that this release does not support.
     Unknown,
 }
 
-/// What is called.
+/// The protocol and destination port that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterProtocol {
-    /// Ports of a protocol.
     Port(PolicyPort),
-    /// The port that the pod at the other end calls so, of any protocol.
+    /// A named port of the destination pod, with any protocol.
     Named(String),
-    /// Something that this release does not know.
+    /// A kind of protocol match that this release does not support.
     Unknown,
 }
 
@@ -334,7 +322,7 @@ impl From<WrittenPeer> for ClusterPeer {
 }
 
 impl ClusterPeer {
-    /// Reads the peer of an ingress rule, which can only be pods.
+    /// Converts the peer of an ingress rule. Only pods are valid there, so any other peer becomes `Unknown`.
     pub(crate) fn client(written: WrittenPeer) -> ClusterPeer {
         match ClusterPeer::from(written) {
             pods @ ClusterPeer::Subject(_) => pods,
@@ -418,7 +406,8 @@ impl ClusterPolicySpec {
         self.egress.iter().flat_map(|rule| &rule.peers).any(|peer| matches!(peer, ClusterPeer::Nodes(_)))
     }
 
-    /// Returns the first rule with an unknown peer or protocol. `protocols` explains how the policy's kind names protocols.
+    /// Returns an error for the first rule that has no peers, or an unknown peer or protocol. `protocols` is the
+    /// message for an unknown protocol, which differs between policy kinds.
     pub(crate) fn unsupported_rule(&self, protocols: &str) -> Mistake {
         let lists = [("ingress", &self.ingress), ("egress", &self.egress)];
         lists.into_iter().find_map(|(key, rules)| {

@@ -1,5 +1,5 @@
-//! The `v1` objects of Kubernetes that policies speak of: Namespace, Pod, ServiceAccount. People paste whole ones, so what
-//! does not matter here is passed over.
+//! The Kubernetes `v1` objects that policies refer to: Namespace, Pod and ServiceAccount. Users paste complete objects,
+//! so irrelevant fields are ignored.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,75 +16,59 @@ use crate::meta::{NamespaceMeta, ObjectMeta, nullable};
 use crate::policy::{MAX_PARTS, Parts, PolicyError, Protocol, is_port_name, port_number};
 use crate::written::{Whole, unless_empty};
 
-/// The one API version of these kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CoreVersion {
-    /// The first.
     #[serde(rename = "v1")]
     V1,
 }
 
-/// A Namespace: its labels are what namespace selectors ask for.
+/// A Namespace, whose labels are matched by namespace selectors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Namespace {
-    /// Always `v1`.
     pub api_version: CoreVersion,
-    /// Always `Namespace`.
     pub kind: NamespaceKind,
-    /// Its name and labels.
     pub metadata: NamespaceMeta,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NamespaceKind {
-    /// A namespace.
     Namespace,
 }
 
-/// A ServiceAccount: its labels are what service account selectors ask for.
+/// A ServiceAccount, whose labels are matched by service account selectors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceAccount {
-    /// Always `v1`.
     pub api_version: CoreVersion,
-    /// Always `ServiceAccount`.
     pub kind: ServiceAccountKind,
-    /// Its name, namespace and labels.
     pub metadata: ObjectMeta,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceAccountKind {
-    /// A service account.
     ServiceAccount,
 }
 
-/// A Pod: what is known of it besides what the container runtime says.
+/// A Pod object, which supplements the information from the container runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Pod {
-    /// Always `v1`.
     pub api_version: CoreVersion,
-    /// Always `Pod`.
     pub kind: PodKind,
-    /// Its name, namespace and labels.
     pub metadata: ObjectMeta,
-    /// Its containers and account.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "PodSpec::is_empty")]
     pub spec: PodSpec,
-    /// Its addresses, for analyses of files. They are not stored.
+    /// The pod's addresses, used only for offline analysis of files. They are not stored.
     #[serde(default, deserialize_with = "nullable", skip_serializing)]
     pub status: PodStatus,
 }
 
-/// What Kubernetes reports about a pod.
+/// The part of a Pod's `status` that Tartan reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Value")]
 pub struct PodStatus {
-    /// The pod's addresses. A pod that has ended has none, because another pod may use them by now.
+    /// The pod's addresses. Empty for a terminated pod, because another pod may have them by now.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -101,36 +85,30 @@ impl From<Value> for PodStatus {
     }
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PodKind {
-    /// A pod.
     Pod,
 }
 
-/// The part of a pod's specification that policies speak of.
+/// The part of a Pod's `spec` that policies can match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PodSpec {
-    /// Its containers.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub containers: Parts<Container>,
-    /// Containers that are started first. Those that go on running, the sidecars, serve ports, too.
+    /// Init containers. The ports of those that keep running (sidecars) count as ports of the pod.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub init_containers: Parts<InitContainer>,
-    /// The service account that it runs as.
     #[serde(default, deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub service_account_name: Option<Name>,
 }
 
-/// A container that is started before the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct InitContainer {
-    /// `Always` makes it a sidecar (Kubernetes, "Sidecar Containers").
+    /// `Always` makes the container a sidecar (Kubernetes, "Sidecar Containers").
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_policy: Option<String>,
-    /// Ports that it serves.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub ports: Parts<ContainerPort>,
 }
@@ -141,24 +119,21 @@ impl InitContainer {
     }
 }
 
-/// A container of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
-    /// Ports that it serves.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub ports: Parts<ContainerPort>,
 }
 
-/// A port that a container serves.
+/// A port that a container listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", try_from = "WrittenContainerPort")]
 pub struct ContainerPort {
-    /// What policies may call it.
+    /// The name by which policies can refer to the port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The port, 1 to 65535.
     pub container_port: u16,
-    /// The protocol.
     pub protocol: Protocol,
 }
 
@@ -188,46 +163,41 @@ impl PodSpec {
     }
 }
 
-/// What is asked of a namespace.
+/// The attributes of a Namespace that the agent uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NamespaceObject {
-    /// Its labels.
     pub labels: Labels,
-    /// What annotations say about the addresses of its pods.
+    /// The annotations that control address assignment for the namespace's pods.
     pub addresses: Option<Box<AddressAnnotations>>,
 }
 
-/// What is asked of a pod.
+/// The attributes of a Pod that the agent uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodObject {
-    /// Its uid, if an API server has given it one.
+    /// The pod's UID, if an API server has assigned one.
     pub uid: Option<String>,
-    /// Its labels, among them [`PROXY_LABEL`](crate::istio::PROXY_LABEL) if its proxy is Istio's.
+    /// The pod's labels, including [`PROXY_LABEL`](crate::istio::PROXY_LABEL) if the pod has an Istio proxy.
     pub labels: Arc<Labels>,
-    /// Its ports that have a name. Two may share one: policies mean both.
+    /// The pod's named ports. If two ports share a name, policies match both.
     pub ports: Vec<NamedPort>,
-    /// The service account that it runs as, if it says one.
+    /// The pod's service account, if the Pod specifies one.
     pub service_account: Option<Name>,
-    /// What annotations say about its addresses.
+    /// The annotations that control the pod's address assignment.
     pub addresses: Option<Box<AddressAnnotations>>,
 }
 
-/// A port by its name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NamedPort {
-    /// The name.
     pub name: String,
-    /// The protocol.
     pub protocol: Protocol,
-    /// The port.
     pub port: u16,
 }
 
 impl PodObject {
-    /// Reads a Pod as an API server reports it.
+    /// Parses a Pod as the API server returns it.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the value is not a valid Pod.
     pub fn from_api(pod: Value) -> serde_json::Result<PodObject> {
         let uid = runtime_uid(&pod);
         let pod: Pod = erased::read(pod)?;
@@ -235,8 +205,8 @@ impl PodObject {
     }
 }
 
-/// The uid that container runtimes know a pod by. A static pod has another one than the object that mirrors it in the API, which
-/// names it in an annotation (Kubernetes, "Well-Known Labels, Annotations and Taints").
+/// Returns the UID by which container runtimes identify a pod. A static pod's UID differs from that of its mirror Pod
+/// in the API, which records it in an annotation (Kubernetes, "Well-Known Labels, Annotations and Taints").
 fn runtime_uid(pod: &Value) -> Option<String> {
     let mirrored = pod.pointer("/metadata/annotations/kubernetes.io~1config.mirror");
     mirrored.or_else(|| pod.pointer("/metadata/uid"))?.as_str().map(str::to_owned)

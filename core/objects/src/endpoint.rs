@@ -1,4 +1,4 @@
-//! What a node tells the others of its pods' interfaces, so that their policies know whom an address belongs to.
+//! The pod interfaces that a node publishes, so that policies on other nodes can map an address to its pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,38 +11,36 @@ use thiserror::Error;
 use crate::core_v1::NamedPort;
 use crate::label::{LabelKey, LabelValue, Labels, MAX_LABELS};
 
-/// The most addresses of an interface: one a family.
+/// Maximum number of addresses of an interface: one per address family.
 pub const MAX_ADDRESSES: usize = 2;
-/// The most named ports of a pod that are published.
+/// Maximum number of named ports that are published for a pod.
 pub const MAX_PORTS: usize = 16;
 
-/// A pod's interface as its node publishes it. Later releases may say more, which earlier ones pass over.
+/// A pod's interface as its node publishes it. Later releases may add fields, which earlier releases ignore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", try_from = "Written")]
 pub struct PublishedEndpoint {
-    /// The pod.
     pub pod: PodName,
-    /// The network that it is in.
     pub network: NetworkName,
-    /// Its addresses, at most [`MAX_ADDRESSES`].
+    /// The interface's addresses, at most [`MAX_ADDRESSES`].
     pub addresses: Vec<IpAddr>,
-    /// Labels that the others cannot know by its Pod, at most [`MAX_LABELS`].
+    /// Labels that other nodes cannot read from a Pod object, at most [`MAX_LABELS`].
     #[serde(skip_serializing_if = "has_none")]
     pub labels: Arc<Labels>,
-    /// Ports with a name that the others cannot know by its Pod, at most [`MAX_PORTS`].
+    /// Named ports that other nodes cannot read from a Pod object, at most [`MAX_PORTS`].
     #[serde(skip_serializing_if = "<[NamedPort]>::is_empty")]
     pub ports: Arc<[NamedPort]>,
-    /// The service account that it runs as, if the others cannot know it by its Pod.
+    /// The pod's service account, if other nodes cannot read it from a Pod object.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_account: Option<Name>,
-    /// Other names that containers find it by, at most [`MAX_NAMES`].
+    /// Additional DNS names under which containers can reach the pod, at most [`MAX_NAMES`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<Name>,
-    /// Its MAC address, if the network is one segment over all nodes.
+    /// The interface's MAC address, if the network is one layer 2 segment that spans all nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
-    /// When it was added there, in milliseconds since 1970. Of two nodes that publish one MAC or IP address the later one has it.
-    /// Before release 0.3.0, agents published it only in a segment.
+    /// When the interface was added, in milliseconds since the Unix epoch. If two nodes publish the same MAC or IP
+    /// address, the later one wins. Before release 0.3.0, agents published this only for layer 2 segments.
     #[serde(skip_serializing_if = "is_zero")]
     pub since_ms: u64,
 }
@@ -56,7 +54,7 @@ fn has_none(labels: &Labels) -> bool {
     labels.is_empty()
 }
 
-/// A pod's interface with more of something than any has.
+/// The error for a published endpoint with too many addresses, labels, ports or names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "it has {addresses} addresses, {labels} labels, {ports} named ports and {names} other names, at most \
@@ -99,7 +97,7 @@ impl TryFrom<Written> for PublishedEndpoint {
             let (addresses, labels) = (addresses.len(), labels.len());
             return Err(TooMuch { addresses, labels, ports: ports.len(), names: names.len() });
         }
-        // There are tens of thousands.
+        // Save memory, because a cluster can have tens of thousands of endpoints.
         addresses.shrink_to_fit();
         names.shrink_to_fit();
         let (labels, ports) = (Arc::new(labels), ports.into());
@@ -124,14 +122,16 @@ pub fn built_in_node_labels(name: &str) -> BTreeMap<String, String> {
         .into()
 }
 
-/// Returns the labels of a node's automatic host endpoint: those of the node, and the one that Calico's controllers add.
+/// Returns the labels of a node's automatic host endpoint: the node's labels, plus the label that Calico's controllers
+/// add.
 pub fn automatic_host_labels(mut of_node: Labels) -> Labels {
     let creator = ("projectcalico.org/created-by".to_owned(), "calico-kube-controllers".to_owned());
     of_node.extend(selectable(&BTreeMap::from([creator])));
     of_node
 }
 
-/// A container runtime's labels as policies know labels: what is none of Kubernetes' no selector can ask for.
+/// Converts a container runtime's labels to policy labels. Drops labels that are invalid in Kubernetes, because no
+/// selector can match them.
 pub fn selectable(labels: &BTreeMap<String, String>) -> Labels {
     let label = |(key, value): (&String, &String)| {
         Some((LabelKey::try_from(key.clone()).ok()?, LabelValue::try_from(value.clone()).ok()?))

@@ -1,8 +1,9 @@
-//! Reads types through trait objects, so that a format is compiled once instead of once per type.
+//! Deserializes through trait objects, so that each data format (YAML, JSON) is compiled once instead of once per type.
 //!
-//! A type sees [`AnyDeserializer`] for every format. A format sees [`AnySeed`] and [`ContentVisitor`] for every type. Values and
-//! errors are the same as without them. The crate `erased-serde` passes errors on as text, so that the YAML parser loses their line
-//! and column. Limits: formats must be human-readable, and integers have at most 64 bits.
+//! Every type deserializes from [`AnyDeserializer`], and every format uses only [`AnySeed`] and [`ContentVisitor`].
+//! Values and errors are the same as with direct deserialization. The crate `erased-serde` is not used because it
+//! converts errors to text, which loses their line and column in YAML. Limits: formats must be human-readable, and
+//! integers have at most 64 bits.
 
 mod fault;
 mod format;
@@ -22,18 +23,12 @@ use fault::{Fault, Names};
 pub(crate) use format::AnySeed;
 use format::{Buffer, ContentVisitor, FormatPart};
 
-/// Reads a value of any type.
-///
-/// # Errors
-/// Returns the format's error.
+/// Deserializes a value of any type through trait objects.
 pub(crate) fn read<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
     read_by(|seed| seed.deserialize(from))
 }
 
-/// Reads a value of any type. `fill` passes the seed to the format.
-///
-/// # Errors
-/// Returns the error of `fill`.
+/// Deserializes a value of any type. `fill` must pass the seed to the format's deserializer.
 pub(crate) fn read_by<'de, T: Deserialize<'de>, E: Error>(
     fill: impl FnOnce(AnySeed<'_, 'de>) -> Result<(), E>,
 ) -> Result<T, E> {
@@ -42,7 +37,7 @@ pub(crate) fn read_by<'de, T: Deserialize<'de>, E: Error>(
     present(slot.value).map_err(|fault| fault.raise(None))
 }
 
-/// A value that a format has found.
+/// A value that the format's deserializer has parsed.
 enum Content<'a, 'de> {
     Bool(bool),
     Signed(i64),
@@ -62,7 +57,7 @@ enum Content<'a, 'de> {
 }
 
 impl Content<'_, '_> {
-    /// Returns the error of a visitor that lacks the method for it.
+    /// Returns the "invalid type" error for a visitor that does not accept this kind of value.
     fn refused(&self, expected: &dyn Expected) -> Fault {
         let unexpected = match self {
             Content::Bool(value) => Unexpected::Bool(*value),
@@ -84,29 +79,29 @@ impl Content<'_, '_> {
     }
 }
 
-/// A `DeserializeSeed` of any type.
+/// A type-erased `DeserializeSeed`.
 trait ErasedSeed<'de> {
     fn fill(&mut self, from: &mut dyn ErasedDeserializer<'de>) -> Result<(), Fault>;
 }
 
-/// A `Visitor` of any type.
+/// A type-erased `Visitor`.
 trait ErasedVisitor<'de> {
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
     fn visit(&mut self, content: Content<'_, 'de>) -> Result<(), Fault>;
 }
 
-/// A `SeqAccess` of any format. It leaves the seed empty at the end of the list.
+/// A type-erased `SeqAccess`. At the end of the list, `next` leaves the seed without a value.
 trait ErasedSeq<'de> {
     fn next(&mut self, seed: &mut dyn ErasedSeed<'de>) -> Result<(), Fault>;
 }
 
-/// A `MapAccess` of any format. It leaves the seed of a key empty at the end of the map.
+/// A type-erased `MapAccess`. At the end of the map, `key` leaves the seed without a value.
 trait ErasedMap<'de> {
     fn key(&mut self, seed: &mut dyn ErasedSeed<'de>) -> Result<(), Fault>;
     fn value(&mut self, seed: &mut dyn ErasedSeed<'de>) -> Result<(), Fault>;
 }
 
-/// An `EnumAccess` of any format, and its `VariantAccess`: `name` is called first, then one of the other methods.
+/// A type-erased `EnumAccess` and `VariantAccess`. Call `name` first, then one of the other methods.
 trait ErasedEnum<'de> {
     fn name(&mut self, seed: &mut dyn ErasedSeed<'de>) -> Result<(), Fault>;
     fn unit(&mut self) -> Result<(), Fault>;
@@ -115,16 +110,17 @@ trait ErasedEnum<'de> {
     fn fields(&mut self, fields: Names, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault>;
 }
 
-/// The `Deserializer` that every type sees.
+/// The `Deserializer` that every type is deserialized from, whatever the format.
 struct AnyDeserializer<'a, 'de>(&'a mut dyn ErasedDeserializer<'de>);
 
-/// Defines deserializers by their methods. Behind each method is the function that passes its result to the type's visitor.
+/// Defines [`ErasedDeserializer`] and implements `Deserializer` for [`AnyDeserializer`]. Each row has a method,
+/// followed by the function that passes the parsed value to the type's visitor.
 macro_rules! typed_methods {
     ($($method:ident($($argument:ident: $type:ty),*) $visit:ident;)*) => {
-        /// A `Deserializer` of any format. Only one call is possible.
+        /// A type-erased `Deserializer`. Only one method can be called, once.
         trait ErasedDeserializer<'de> {
             fn deserialize_any(&mut self, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault>;
-            /// Does the same as `deserialize_any`, for Serde's buffer of untagged and flattened values.
+            /// Like `deserialize_any`, but for the visitor with which Serde buffers untagged and flattened values.
             fn deserialize_buffer(&mut self, visitor: &mut dyn ErasedVisitor<'de>) -> Result<(), Fault>;
             $(fn $method(
                 &mut self,
@@ -214,12 +210,13 @@ typed_methods! {
     deserialize_ignored_any() any;
 }
 
-/// Whether a visitor is Serde's buffer of untagged and flattened values.
+/// Returns true if `V` is the visitor with which Serde buffers untagged and flattened values.
 fn is_buffer<V>() -> bool {
     type_name::<V>().starts_with("serde::private::de::content::ContentVisitor")
 }
 
-/// Passes content to a visitor. These functions are compiled for every type, so most methods have a short one.
+/// A function that passes a parsed value to a visitor. It is compiled for every type, so most methods use a small one
+/// that handles only the values they expect.
 type Visit<'de, V> = fn(V, Content<'_, 'de>) -> Result<<V as Visitor<'de>>::Value, Fault>;
 
 fn any<'de, V: Visitor<'de>>(visitor: V, content: Content<'_, 'de>) -> Result<V::Value, Fault> {
@@ -275,7 +272,7 @@ fn variant<'de, V: Visitor<'de>>(visitor: V, content: Content<'_, 'de>) -> Resul
     }
 }
 
-/// Holds a visitor, and then its value.
+/// Holds a visitor until it runs, and then the value that it produced.
 struct VisitorSlot<'de, V: Visitor<'de>> {
     visitor: Option<V>,
     visit: Visit<'de, V>,
@@ -300,7 +297,7 @@ impl<'de, V: Visitor<'de>> ErasedVisitor<'de> for VisitorSlot<'de, V> {
     }
 }
 
-/// Holds a seed, and then its value.
+/// Holds a `DeserializeSeed` until it runs, and then the value that it produced.
 struct SeedSlot<'de, S: DeserializeSeed<'de>> {
     seed: Option<S>,
     value: Option<S::Value>,
@@ -320,7 +317,8 @@ impl<'de, S: DeserializeSeed<'de>> ErasedSeed<'de> for SeedSlot<'de, S> {
     }
 }
 
-/// Returns the content of a slot, which a correct format fills once and uses once.
+/// Unwraps a slot's content. An empty slot is an internal error, because a correct format fills and uses each slot
+/// exactly once.
 fn present<T>(part: Option<T>) -> Result<T, Fault> {
     part.ok_or_else(|| Fault::custom("internal error: the parser read a value twice or not at all"))
 }

@@ -1,4 +1,5 @@
-//! Flannel's network configuration as a ClusterNetwork: `net-conf.json`, or what etcd has under `/coreos.com/network/config`.
+//! Converts flannel's network configuration to a ClusterNetwork. The input is `net-conf.json`, or the value of
+//! `/coreos.com/network/config` in etcd.
 //!
 //! Facts about flannel are from its `pkg/subnet/config.go`, `pkg/backend/*` and `Documentation/backends.md`.
 
@@ -17,26 +18,26 @@ use crate::network::{API_VERSION, MtuChoice};
 use backend::Backend;
 use keys::Keys;
 
-/// The longest text that is read: 64 KiB.
+/// Maximum size of a flannel configuration: 64 KiB.
 pub const MAX_CONF: usize = 64 << 10;
 
-/// What came of a configuration.
+/// The result of importing a flannel configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Imported {
-    /// The network, as it is to be applied.
+    /// The resulting ClusterNetwork, ready to apply.
     pub network: Written,
-    /// A word on every key that means something else here, has no counterpart, or was taken for granted.
+    /// A note for each key that has a different meaning in Tartan, has no equivalent, or whose value was assumed.
     pub words: Vec<Word>,
 }
 
-/// A word on a key, and where that stands.
+/// A note for the user about one configuration key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Word {
     /// The key, as in `Backend.Port`.
     pub key: &'static str,
-    /// Line and column, both from 1; None for a key that is not there.
+    /// The key's line and column, counted from 1, or `None` if the key is absent.
     pub at: Option<(usize, usize)>,
-    /// What there is to say.
+    /// The text of the note.
     pub says: String,
 }
 
@@ -46,7 +47,7 @@ impl fmt::Display for Word {
     }
 }
 
-/// A message with the place that it is about, as compilers write it.
+/// Formats a message as `FILE:LINE:COLUMN: MESSAGE`, or as `FILE: MESSAGE` if there is no position.
 pub fn within(file: &str, at: Option<(usize, usize)>, message: impl fmt::Display) -> String {
     match at {
         Some((line, column)) => format!("{file}:{line}:{column}: {message}"),
@@ -54,7 +55,8 @@ pub fn within(file: &str, at: Option<(usize, usize)>, message: impl fmt::Display
     }
 }
 
-/// A ClusterNetwork with every value that flannel's configuration decides, in the order in which people read it.
+/// A ClusterNetwork for printing, with every value that flannel's configuration determines. Fields are in display
+/// order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Written {
@@ -74,7 +76,7 @@ struct Spec {
     preset: &'static str,
     pools: Vec<Pool>,
     paths: Vec<&'static str>,
-    vxlan: Numbers,
+    vxlan: VxlanSettings,
     masquerade: bool,
     mtu: MtuChoice,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -82,42 +84,40 @@ struct Spec {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-struct Numbers {
+struct VxlanSettings {
     vni: Vni,
     port: u16,
 }
 
-/// Why a configuration does not become a network.
+/// The reason why a flannel configuration cannot be imported.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FlannelError {
-    /// Too long.
     #[error("the file is longer than 64 KiB, too large for a flannel configuration")]
     TooLong,
-    /// Not what flannel would read.
+    /// Invalid JSON, or an invalid value.
     #[error("{reason}")]
     Text {
-        /// Line and column, from 1.
+        /// The line and column, counted from 1.
         at: (usize, usize),
-        /// What is wrong.
         reason: String,
     },
-    /// A key that is not there, or what it would have to say.
+    /// A required key is missing, or no address family is enabled.
     #[error("{0}")]
     Missing(&'static str),
-    /// A backend without a counterpart.
+    /// A flannel backend that Tartan has no equivalent for.
     #[error("Backend.Type {kind:?}: {reason}")]
     Backend {
-        /// Line and column, from 1.
+        /// The line and column, counted from 1.
         at: (usize, usize),
-        /// The type as written.
+        /// The value of `Backend.Type`.
         kind: String,
-        /// Why it has none, and what can be done.
+        /// Why the backend is unsupported, and what to use instead.
         reason: &'static str,
     },
 }
 
 impl FlannelError {
-    /// Where it is: line and column, from 1.
+    /// Returns the error's line and column, counted from 1.
     pub fn at(&self) -> Option<(usize, usize)> {
         match self {
             FlannelError::Text { at, .. } | FlannelError::Backend { at, .. } => Some(*at),
@@ -126,10 +126,10 @@ impl FlannelError {
     }
 }
 
-/// Makes a ClusterNetwork of this name of flannel's configuration.
+/// Converts flannel's configuration to a ClusterNetwork with the given name. No key is dropped without a note.
 ///
 /// # Errors
-/// When flannel itself could not use it, or when what it says cannot be had here; nothing is left out in silence.
+/// Fails if flannel itself would reject the configuration, or if Tartan has no equivalent for it.
 pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> {
     if text.len() > MAX_CONF {
         return Err(FlannelError::TooLong);
@@ -160,7 +160,7 @@ pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> 
         preset: "flannel",
         pools,
         paths: backend.paths,
-        vxlan: Numbers { vni: backend.vni, port: backend.port },
+        vxlan: VxlanSettings { vni: backend.vni, port: backend.port },
         masquerade: true,
         mtu: backend.mtu.map_or(MtuChoice::Auto, MtuChoice::Bytes),
         encryption: backend.encryption,
@@ -172,11 +172,11 @@ pub fn import(text: &str, name: &NetworkName) -> Result<Imported, FlannelError> 
     })
 }
 
-/// The keys of one family.
+/// The names of flannel's configuration keys for one address family.
 struct PoolKeys {
     family: Family,
     enable: &'static str,
-    by_default: bool,
+    is_enabled_by_default: bool,
     network: &'static str,
     length: &'static str,
     min: &'static str,
@@ -186,7 +186,7 @@ struct PoolKeys {
 const V4: PoolKeys = PoolKeys {
     family: Family::Ipv4,
     enable: "EnableIPv4",
-    by_default: true,
+    is_enabled_by_default: true,
     network: "Network",
     length: "SubnetLen",
     min: "SubnetMin",
@@ -196,7 +196,7 @@ const V4: PoolKeys = PoolKeys {
 const V6: PoolKeys = PoolKeys {
     family: Family::Ipv6,
     enable: "EnableIPv6",
-    by_default: false,
+    is_enabled_by_default: false,
     network: "IPv6Network",
     length: "IPv6SubnetLen",
     min: "IPv6SubnetMin",
@@ -210,7 +210,7 @@ impl PoolKeys {
         let [network, min, max] = texts;
         let (network, min, max) = (network?, min?, max?);
         let length = keys.number(self.length)?;
-        if !enabled.unwrap_or(self.by_default) {
+        if !enabled.unwrap_or(self.is_enabled_by_default) {
             if network.1.is_some() {
                 let says = format!(
                     "ignored, as in flannel, because {} is not true; set that key to import this range",
@@ -240,7 +240,7 @@ impl PoolKeys {
         self.bounds(keys, words, pool, [min, max]).map(Some)
     }
 
-    /// Flannel passes over what is behind the prefix.
+    /// Parses the network's CIDR. Host bits are ignored, as in flannel.
     fn range(&self, keys: &Keys<'_>, words: &mut Vec<Word>, text: &str) -> Result<Cidr, FlannelError> {
         let wrong = || {
             keys.wrong(
@@ -291,12 +291,12 @@ impl PoolKeys {
     }
 }
 
-/// A number of bytes as an MTU.
+/// Converts a number of bytes to an MTU, or returns `None` if it is out of range.
 fn mtu(bytes: u64) -> Option<Mtu> {
     u32::try_from(bytes).ok().and_then(|bytes| Mtu::try_from(bytes).ok())
 }
 
-/// What kind of thing a value is, for a person.
+/// Describes the type of a JSON value, for error messages.
 fn kind_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "nothing",

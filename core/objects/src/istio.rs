@@ -1,4 +1,4 @@
-//! What Istio calls pods and their proxies, and its AuthorizationPolicy.
+//! Istio's labels, ports and identities for pods and their proxies, and its AuthorizationPolicy.
 
 mod authorization;
 
@@ -11,41 +11,43 @@ pub use authorization::{
     Operation, Others, SecurityVersion, Source, TargetRef,
 };
 
-/// The label of pods whose proxy asks their node's agent about calls: `envoy`, or `istio` where it is Istio's.
+/// The label of pods whose proxy checks requests with the node's agent. The value is `envoy`, or `istio` for Istio's
+/// proxy.
 pub const PROXY_LABEL: &str = "tartan.dev/proxy";
-/// The label of pods and namespaces with the name of the waypoint that calls to them go through.
+/// The pod or namespace label that names the waypoint proxy through which incoming requests pass.
 pub const USE_WAYPOINT: &str = "istio.io/use-waypoint";
-/// The label with the waypoint's namespace, if that is another one.
+/// The label with the waypoint's namespace, if the waypoint is in a different namespace.
 pub const WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-namespace";
-/// The label of a gateway's pods with its name.
+/// The label on a gateway's pods that holds the gateway's name.
 pub const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
-/// The label, and its value, by which pods of a waypoint differ from those of other gateways.
+/// The label key and value that distinguish a waypoint's pods from the pods of other gateways.
 pub const MANAGED: (&str, &str) = ("gateway.istio.io/managed", "istio.io-mesh-controller");
-/// The value of that label for pods of other gateways that Istio deploys (Istio, "Kubernetes Gateway API").
+/// The value of the label [`MANAGED`] on the pods of Istio's other gateways (Istio, "Kubernetes Gateway API").
 const GATEWAY_CONTROLLER: &str = "istio.io-gateway-controller";
-/// The namespace whose policies are about the whole mesh, unless Istio was told another one.
+/// Istio's default root namespace, whose policies apply to the whole mesh.
 pub const ROOT_NAMESPACE: &str = "istio-system";
-/// The trust domain of a mesh that has no other.
+/// Istio's default SPIFFE trust domain.
 pub const TRUST_DOMAIN: &str = "cluster.local";
-/// The port at which pods in ambient mode, and waypoints, take connections in a tunnel.
+/// The port on which waypoints and pods in ambient mode accept HBONE tunnel connections.
 pub const HBONE: u16 = 15008;
 
-/// The values of [`PROXY_LABEL`] that mean a proxy that asks.
+/// The values of [`PROXY_LABEL`] that mark a proxy that checks requests with the agent.
 const PROXIES: [&str; 2] = ["envoy", ISTIO];
 /// The value of [`PROXY_LABEL`] for Istio's proxy.
 pub const ISTIO: &str = "istio";
-/// The ports of Istio's proxy for merged metrics, health and Envoy's metrics, which Istio leaves outside its policies.
+/// The ports of Istio's proxy for merged metrics, health checks and Envoy's metrics. Istio exempts them from its
+/// policies.
 pub const PROXY_PORTS: [u16; 3] = [15020, 15021, 15090];
 
-/// Returns the service account that a certificate's URI names, if that is one of this trust domain:
-/// `spiffe://DOMAIN/ns/NAMESPACE/sa/ACCOUNT`.
+/// Returns the service account in a SPIFFE ID (`spiffe://DOMAIN/ns/NAMESPACE/sa/ACCOUNT`), or `None` if the ID is
+/// malformed or from another trust domain.
 pub fn spiffe_account(uri: &str, domain: &str) -> Option<ObjectName> {
     let path = uri.strip_prefix("spiffe://")?.strip_prefix(domain)?.strip_prefix("/ns/")?;
     let (namespace, account) = path.split_once("/sa/")?;
     Some(ObjectName { namespace: Some(namespace.parse().ok()?), name: account.parse().ok()? })
 }
 
-/// Whether a pod with these labels says that its proxy asks about calls, or is one of a waypoint.
+/// Returns true if the labels mark a waypoint's pod, or a pod whose proxy checks requests with the agent.
 pub fn has_proxy(labels: &Labels) -> bool {
     let is = |key: &str, value: &str| labels.get(key).is_some_and(|found| found.as_str() == value);
     let (key, controller) = MANAGED;
@@ -53,8 +55,8 @@ pub fn has_proxy(labels: &Labels) -> bool {
     is_of_waypoint || PROXIES.iter().any(|proxy| is(PROXY_LABEL, proxy))
 }
 
-/// Notes among a pod's labels that its proxy is Istio's, if one was injected or the pod is a gateway. A pod that says itself which
-/// one it has is believed.
+/// Sets [`PROXY_LABEL`] to `istio` if the pod has an injected sidecar or is an Istio gateway. An existing value of the
+/// label is kept.
 pub(crate) fn note_proxy(labels: &mut Labels, has_sidecar: bool) {
     let (managed, _) = MANAGED;
     let is_gateway = labels.get(managed).is_some_and(|controller| controller.as_str() == GATEWAY_CONTROLLER);
@@ -82,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_spiffe_id_of_the_domain_names_an_account() {
+    fn only_valid_spiffe_ids_in_the_trust_domain_name_an_account() {
         let account = |uri: &str| spiffe_account(uri, TRUST_DOMAIN).map(|account| account.to_string());
         assert_eq!(account("spiffe://cluster.local/ns/shop/sa/frontend").as_deref(), Some("shop/frontend"));
         for other in [
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_says_by_labels_that_it_has_a_proxy() {
+    fn labels_determine_whether_a_pod_has_a_proxy() {
         let (managed, controller) = MANAGED;
         let cases: [(&[(&str, &str)], bool); 7] = [
             (&[], false),
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn istios_proxy_is_noted_unless_the_pod_knows_better() {
+    fn istio_pods_get_the_proxy_label_unless_it_is_already_set() {
         let noted = |of: &[(&str, &str)], has_sidecar: bool| {
             let mut labels = labels(of);
             note_proxy(&mut labels, has_sidecar);

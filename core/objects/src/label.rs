@@ -1,4 +1,4 @@
-//! Labels and label selectors as Kubernetes has them.
+//! Kubernetes labels and label selectors.
 
 mod change;
 
@@ -11,62 +11,50 @@ use thiserror::Error;
 
 pub use change::{LabelChange, NoChange};
 
-/// The most labels of an object.
+/// Maximum number of labels on an object.
 pub const MAX_LABELS: usize = 256;
-/// The most requirements of a label selector.
+/// Maximum number of requirements in a label selector.
 pub const MAX_REQUIREMENTS: usize = 256;
 
-/// What is wrong with a label or a label selector.
+/// The reason why a label or label selector is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LabelError {
-    /// Not a label's name.
     #[error(
         "{text:?} is not a valid label key: use 1 to 63 letters, digits, `-`, `_` and `.`, beginning and ending \
          with a letter or digit, optionally prefixed by a DNS name and a slash"
     )]
-    Key {
-        /// What was given.
-        text: String,
-    },
-    /// Not a label's value.
+    Key { text: String },
     #[error(
         "{text:?} is not a valid label value: use at most 63 letters, digits, `-`, `_` and `.`, beginning and \
          ending with a letter or digit"
     )]
-    Value {
-        /// What was given.
-        text: String,
-    },
-    /// Too many labels.
+    Value { text: String },
     #[error("an object can have at most {MAX_LABELS} labels")]
     Count,
     /// An operator with the wrong number of values.
     #[error("{operator} {wants}")]
     Values {
-        /// The operator.
         operator: Operator,
-        /// What it wants.
+        /// The rest of the message, which states how many values the operator takes.
         wants: &'static str,
     },
-    /// Too many requirements.
     #[error("a label selector can have at most 256 requirements")]
     Requirements,
 }
 
-/// A label's name (Kubernetes, "Labels and Selectors": a qualified name).
+/// A label key, which must be a qualified name (Kubernetes, "Labels and Selectors").
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabelKey(String);
 
-/// A label's value; `null` is an empty one.
+/// A label value. `null` is parsed as the empty string.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Option<String>", into = "String")]
 pub struct LabelValue(String);
 
-/// Labels by name.
 pub type Labels = BTreeMap<LabelKey, LabelValue>;
 
-/// Returns labels as plain text, which selectors are evaluated on.
+/// Converts labels to plain strings, on which selectors are evaluated.
 pub fn texts(labels: &Labels) -> BTreeMap<String, String> {
     labels.iter().map(|(name, value)| (name.as_str().to_owned(), value.as_str().to_owned())).collect()
 }
@@ -78,14 +66,12 @@ impl Borrow<str> for LabelKey {
 }
 
 impl LabelKey {
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
 impl LabelValue {
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -142,41 +128,36 @@ pub fn shorten(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-/// A label selector: all of it has to hold; an empty one selects everything.
+/// A label selector. All of its conditions must match, and an empty selector selects everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, try_from = "WrittenSelector")]
 pub struct LabelSelector {
-    /// Labels with these values.
+    /// Labels that must have exactly these values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub match_labels: Labels,
-    /// Requirements.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub match_expressions: Vec<Requirement>,
 }
 
-/// Something that a label has to be.
+/// A condition on one label: an element of `matchExpressions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, try_from = "WrittenRequirement")]
 pub struct Requirement {
-    /// The label.
     pub key: LabelKey,
-    /// How it is asked for.
     pub operator: Operator,
     /// The values of `In` and `NotIn`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<LabelValue>,
 }
 
-/// How a label is asked for.
+/// The operator of a [`Requirement`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operator {
-    /// It has one of the values.
+    /// The label has one of the values.
     In,
-    /// It is absent or has none of them.
+    /// The label is absent, or has none of the values.
     NotIn,
-    /// It is there.
     Exists,
-    /// It is absent.
     DoesNotExist,
 }
 

@@ -1,4 +1,4 @@
-//! The metadata of Kubernetes objects, as far as it matters here; the rest of what a server puts there is passed over.
+//! The metadata fields of Kubernetes objects that Tartan uses. All other fields are ignored.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,48 +10,40 @@ use thiserror::Error;
 
 use crate::label::{LabelError, Labels, MAX_LABELS};
 
-/// The longest name of a file that is remembered, in bytes; of a longer one the end is.
+/// Maximum length in bytes of a recorded file name. Longer names lose their beginning.
 const MAX_FILE: usize = 1024;
 
-/// The metadata of an object that lives in a namespace.
+/// The metadata of a namespaced object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectMeta {
-    /// Its name.
     pub name: Name,
-    /// Its namespace; `default` unless given.
+    /// Defaults to `default`.
     #[serde(default = "default_namespace", deserialize_with = "namespace")]
     pub namespace: Name,
-    /// Its labels.
     #[serde(default, deserialize_with = "labels", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// What programs have noted about it.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Annotations::is_empty")]
     pub annotations: Annotations,
 }
 
-/// The metadata of a Namespace, which lives in none.
+/// The metadata of a Namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceMeta {
-    /// Its name, an RFC 1123 label as Kubernetes wants it of namespaces.
+    /// The name, which Kubernetes requires to be an RFC 1123 label.
     #[serde(deserialize_with = "label")]
     pub name: Name,
-    /// Its labels.
     #[serde(default, deserialize_with = "labels", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// What programs have noted about it.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Annotations::is_empty")]
     pub annotations: Annotations,
 }
 
-/// The metadata of any other object that lives in no namespace.
+/// The metadata of a cluster-scoped object other than a Namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMeta {
-    /// Its name.
     pub name: Name,
-    /// Its labels.
     #[serde(default, deserialize_with = "labels", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// What programs have noted about it.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Annotations::is_empty")]
     pub annotations: Annotations,
 }
@@ -59,7 +51,7 @@ pub struct ClusterMeta {
 /// Annotations that Tartan reads; all others are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Annotations {
-    /// Where the object was written when it was applied.
+    /// The file and line that the object was applied from.
     #[serde(
         rename = "tartan.dev/applied-from",
         default,
@@ -67,16 +59,16 @@ pub struct Annotations {
         skip_serializing_if = "Option::is_none"
     )]
     pub applied_from: Option<Source>,
-    /// The pools that IPv4 addresses of pods are from, as Calico writes it: a list in JSON.
+    /// The pools from which pods get IPv4 addresses, in Calico's format: a JSON list.
     #[serde(rename = "cni.projectcalico.org/ipv4pools", default, skip_serializing_if = "Option::is_none")]
     pub ipv4_pools: Option<String>,
-    /// The pools that their IPv6 addresses are from.
+    /// The pools from which pods get IPv6 addresses, as a JSON list.
     #[serde(rename = "cni.projectcalico.org/ipv6pools", default, skip_serializing_if = "Option::is_none")]
     pub ipv6_pools: Option<String>,
-    /// The addresses of a pod.
+    /// The fixed addresses that a pod requests, as a JSON list.
     #[serde(rename = "cni.projectcalico.org/ipAddrs", default, skip_serializing_if = "Option::is_none")]
     pub ip_addrs: Option<String>,
-    /// What Istio has injected into a pod.
+    /// Set by Istio when it injects a sidecar into a pod.
     #[serde(rename = "sidecar.istio.io/status", default, skip_serializing_if = "Option::is_none")]
     pub istio_sidecar: Option<String>,
     /// Whether Istio only logs what a policy would do.
@@ -84,23 +76,23 @@ pub struct Annotations {
     pub istio_dry_run: Option<String>,
 }
 
-/// A place in a file: where an object begins. Written `FILE:LINE`.
+/// The file and line at which an object begins, written as `FILE:LINE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Source {
-    /// The file, as it was given.
+    /// The file name as the user gave it.
     pub file: String,
     /// The line, counted from 1.
     pub line: u64,
 }
 
-/// A text that is no place in a file.
+/// The error for a string that is not of the form `FILE:LINE`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("expected FILE:LINE")]
 pub struct NoSource;
 
 impl Source {
-    /// A line of a file; of a very long name only the end is kept.
+    /// Returns a source position. Only the end of a very long file name is kept.
     pub fn new(file: &str, line: u64) -> Source {
         let mut start = file.len().saturating_sub(MAX_FILE);
         while !file.is_char_boundary(start) {
@@ -138,25 +130,23 @@ impl fmt::Display for Source {
 }
 
 impl ObjectMeta {
-    /// `namespace/name`.
+    /// Returns `namespace/name`.
     pub fn full_name(&self) -> String {
         format!("{}/{}", self.namespace, self.name)
     }
 
-    /// Its name with its namespace.
     pub fn object_name(&self) -> ObjectName {
         ObjectName { namespace: Some(self.namespace.clone()), name: self.name.clone() }
     }
 }
 
 impl ClusterMeta {
-    /// Its name, without a namespace.
     pub fn object_name(&self) -> ObjectName {
         ObjectName { namespace: None, name: self.name.clone() }
     }
 }
 
-/// What the metadata of every kind has in common.
+/// Access to the metadata fields that all kinds share.
 pub(crate) trait CommonMeta {
     fn object_name(&self) -> ObjectName;
 
@@ -225,7 +215,7 @@ impl Annotations {
     }
 }
 
-/// The namespace of what does not say another.
+/// Returns `default`, the namespace of objects that specify none.
 pub fn default_namespace() -> Name {
     const DEFAULT: &str = "default";
     match DEFAULT.parse() {
@@ -234,7 +224,8 @@ pub fn default_namespace() -> Name {
     }
 }
 
-/// Namespaces are RFC 1123 labels (Kubernetes, "Object Names and IDs"); none said, or an empty one, is the default.
+/// Deserializes a namespace name, which must be an RFC 1123 label (Kubernetes, "Object Names and IDs"). `null` and the
+/// empty string mean `default`.
 fn namespace<'de, D: Deserializer<'de>>(from: D) -> Result<Name, D::Error> {
     let text: Option<String> = Option::deserialize(from)?;
     match text.filter(|text| !text.is_empty()) {
@@ -257,12 +248,13 @@ fn labels<'de, D: Deserializer<'de>>(from: D) -> Result<Labels, D::Error> {
     if labels.len() > MAX_LABELS { Err(serde::de::Error::custom(LabelError::Count)) } else { Ok(labels) }
 }
 
-/// `null` says as much as nothing.
+/// Deserializes `null` as the type's default value.
 pub fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(from: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-/// What is no place is somebody else's note, and no reason to refuse the object.
+/// Deserializes a [`Source`]. An invalid value is ignored, because a foreign annotation is no reason to reject the
+/// object.
 fn lenient<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Source>, D::Error> {
     let text: Option<String> = Option::deserialize(from)?;
     Ok(text.and_then(|text| text.parse().ok()))

@@ -1,4 +1,4 @@
-//! ClusterNetwork: one object that says what the network is, the same on every node.
+//! ClusterNetwork: the object that configures a pod network for all nodes.
 
 mod fast_path;
 mod metadata;
@@ -27,28 +27,25 @@ pub use transport::{SeparateSettings, Transport};
 
 /// The API version of the objects that Tartan defines.
 pub const API_VERSION: &str = "tartan.dev/v1alpha1";
-/// The annotation that confirms a held change. Its value is the object's `metadata.generation`.
+/// The annotation with which the user confirms a change that agents have held back. Its value is the object's
+/// `metadata.generation`.
 pub const CONFIRM: &str = "tartan.dev/confirm";
 /// The annotation with the values that earlier manifests have set and the current one omits, as a `spec` in JSON.
 pub const OMITTED_SETTINGS: &str = "tartan.dev/omitted-settings";
-/// The port that VXLAN uses unless told otherwise: that of the Linux kernel and of flannel, not IANA's 4789.
+/// The default VXLAN port. The Linux kernel and flannel use this port instead of IANA's 4789.
 pub const VXLAN_PORT: u16 = 8472;
-/// The most pools a network may have.
+/// Maximum number of pools in a network.
 pub const MAX_POOLS: usize = 64;
-/// The most ranges that a network may except from masquerade.
+/// Maximum number of ranges in `masqueradeExempt`.
 pub const MAX_EXEMPT: usize = 64;
 
-/// A ClusterNetwork as it is written: everything in `spec` is optional and overrides the preset.
+/// A ClusterNetwork as the user wrote it. Every key in `spec` is optional, and overrides the preset's default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", from = "WrittenNetwork")]
 pub struct ClusterNetwork {
-    /// Always [`API_VERSION`].
     pub api_version: ApiVersion,
-    /// Always `ClusterNetwork`.
     pub kind: Kind,
-    /// The object's name.
     pub metadata: Metadata,
-    /// What it says.
     pub spec: Spec,
 }
 
@@ -71,24 +68,21 @@ impl From<WrittenNetwork> for ClusterNetwork {
     }
 }
 
-/// The one API version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApiVersion {
-    /// The first.
     #[serde(rename = "tartan.dev/v1alpha1")]
     V1alpha1,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// A network of the cluster.
     ClusterNetwork,
 }
 
 impl Checked for ClusterNetwork {}
 
-/// The settings of a ClusterNetwork. The reference of objects is generated from the comments of its fields, and of theirs.
+/// The settings of a ClusterNetwork. Tables in docs/reference/objects.md are generated from the doc comments of these
+/// fields and of nested fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Spec {
@@ -120,7 +114,8 @@ pub struct Spec {
     /// BGP settings, for the fabric `bgp` (docs/guides/bgp.md). Default: `{asNumber: 64512, bfd: true}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bgp: Option<Bgp>,
-    /// Whether traffic that leaves the cluster is masqueraded to the node's address (docs/guides/egress.md). Default: `true`.
+    /// Whether traffic that leaves the cluster is masqueraded to the node's address (docs/guides/egress.md). Default:
+    /// `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub masquerade: Option<bool>,
     /// Up to 64 ranges outside the cluster to which traffic is not masqueraded. Default: none.
@@ -138,25 +133,25 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress_to_node: Option<EgressToNode>,
     /// `off`, `preferred` or `required`: whether packets between nodes are encrypted (docs/guides/encryption.md). The
-    /// strictest value of all networks applies. Default: `off`. A new `weave` network records `required`; one that has no
-    /// value recorded is `preferred`.
+    /// strictest value of all networks applies. Default: `off`. A new `weave` network records `required`; one that has
+    /// no value recorded is `preferred`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// Whether policies can match HTTP requests and certificates, which pod proxies check with the agent
     /// (docs/guides/service-mesh.md). Needs `policy: true`. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_mesh: Option<bool>,
-    /// `auto` or `off`: whether nodes forward established flows through a cache in BPF (docs/guides/fast-path.md). Default: a
-    /// new network records `auto`; one that has no value recorded is `off`.
+    /// `auto` or `off`: whether nodes forward established flows through a cache in BPF (docs/guides/fast-path.md).
+    /// Default: a new network records `auto`; one that has no value recorded is `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_path: Option<FastPath>,
-    /// Whether nodes record their pods' connections for `tartan flows` and `tartan ui` (docs/guides/flow-log.md). Default: a new
-    /// network records `true`; one that has no value recorded is `false`.
+    /// Whether nodes record their pods' connections for `tartan flows` and `tartan ui` (docs/guides/flow-log.md).
+    /// Default: a new network records `true`; one that has no value recorded is `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flow_log: Option<bool>,
-    /// `uplink` or `block`: whether a node connects to pods on the path `direct` from its uplink address, or from its address
-    /// in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: a new `calico` network records `uplink`; one
-    /// that has no value recorded is `block`.
+    /// `uplink` or `block`: whether a node connects to pods on the path `direct` from its uplink address, or from its
+    /// address in the pod network (docs/guides/bgp.md#source-address-of-nodes). Default: a new `calico` network records
+    /// `uplink`; one that has no value recorded is `block`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_source_address: Option<NodeSourceAddress>,
 }
@@ -172,13 +167,13 @@ pub enum NodeSourceAddress {
     Uplink,
 }
 
-/// What a pod may send to its own node.
+/// Whether egress policies apply to traffic from a pod to its own node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EgressToNode {
-    /// What its egress policies allow, as to everybody else.
+    /// Egress policies apply, as for any other destination.
     Policy,
-    /// Everything.
+    /// All traffic to the pod's own node is allowed.
     Allow,
 }
 
@@ -186,9 +181,9 @@ pub enum EgressToNode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 pub enum Fabric {
-    /// Through tunnels between the nodes, or by routes that each makes of what the others publish.
+    /// Through tunnels, or through direct routes that each node derives from the other nodes' records in the store.
     Overlay,
-    /// By routes that the nodes tell each other, and routers outside, by BGP.
+    /// Through routes that nodes exchange over BGP, with each other and with external routers.
     Bgp,
 }
 
@@ -203,15 +198,15 @@ impl TryFrom<String> for Fabric {
     }
 }
 
-/// VXLAN's numbers.
+/// The VXLAN settings of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Vxlan {
     /// The network identifier, 1 to 16777215. Each network needs its own. Default: 1.
-    #[serde(default = "Vxlan::usual_vni")]
+    #[serde(default = "Vxlan::default_vni")]
     pub vni: Vni,
     /// The UDP port. Networks with different drivers need different ports. Default: 8472.
-    #[serde(default = "Vxlan::usual_port")]
+    #[serde(default = "Vxlan::default_port")]
     pub port: Port,
     /// `kernel` or `openvswitch`. The latter needs a layer 2 network that spans nodes, and the `openvswitch` kernel
     /// module. Default: `kernel`.
@@ -219,7 +214,7 @@ pub struct Vxlan {
     pub driver: VxlanDriver,
 }
 
-/// What puts frames into VXLAN.
+/// The implementation of VXLAN encapsulation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VxlanDriver {
@@ -238,28 +233,28 @@ impl VxlanDriver {
 }
 
 impl Vxlan {
-    fn usual_vni() -> Vni {
+    fn default_vni() -> Vni {
         Vni::ONE
     }
 
-    fn usual_port() -> Port {
+    fn default_port() -> Port {
         const { Port::new(VXLAN_PORT).unwrap() }
     }
 }
 
 impl Default for Vxlan {
     fn default() -> Self {
-        Vxlan { vni: Self::usual_vni(), port: Self::usual_port(), driver: VxlanDriver::default() }
+        Vxlan { vni: Self::default_vni(), port: Self::default_port(), driver: VxlanDriver::default() }
     }
 }
 
-/// The pods' MTU as it is written.
+/// The configured MTU of pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "MtuText", into = "MtuText")]
 pub enum MtuChoice {
-    /// The underlay's less the overhead of encapsulation, following it.
+    /// The underlay's MTU minus the encapsulation overhead. Follows changes of the underlay's MTU.
     Auto,
-    /// This many bytes.
+    /// A fixed MTU.
     Bytes(Mtu),
 }
 
@@ -298,112 +293,96 @@ impl From<MtuChoice> for MtuText {
     }
 }
 
-/// A network with every default filled in and everything checked that can be checked without the cluster.
+/// A ClusterNetwork with all defaults filled in. It has passed every check that needs no cluster state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// Its name.
     pub name: NetworkName,
-    /// The preset that the defaults are from.
+    /// The preset that supplied the defaults.
     pub preset: Preset,
-    /// Its address ranges; they do not overlap.
+    /// The address ranges for pods, which do not overlap.
     pub pools: Vec<Pool>,
-    /// What holds for some of these ranges only, as IPPools say it.
+    /// Per-pool settings from IPPools, by the pool's range.
     pub pool_options: BTreeMap<Cidr, PoolOptions>,
-    /// How nodes reach each other's pods.
     pub fabric: Fabric,
-    /// The paths that may be used, best first; at least one.
+    /// The allowed paths between nodes, in order of preference. Never empty.
     pub paths: Vec<Path>,
-    /// How new pods are attached.
+    /// Whether new pods are bridged or routed.
     pub attachment: Attachment,
-    /// VXLAN's numbers.
     pub vxlan: Vxlan,
-    /// How nodes speak BGP, if they tell each other routes by it.
+    /// The BGP settings, or `None` unless the fabric is `bgp`.
     pub bgp: Option<Bgp>,
-    /// Whether traffic of its pods that leaves the cluster takes the node's address.
+    /// True if pod traffic that leaves the cluster is masqueraded to the node's address.
     pub masquerade: bool,
-    /// Destinations to which it does not.
+    /// Destinations to which traffic is not masqueraded.
     pub masquerade_exempt: Vec<Cidr>,
     /// The pods' MTU.
     pub mtu: MtuChoice,
-    /// Whether network policy is enforced for its pods.
+    /// True if network policies are enforced for the network's pods.
     pub policy: bool,
-    /// Whether it says what pods may send to their own node; None if nobody has decided that yet, which allows everything.
+    /// Whether egress policies apply to traffic from pods to their own node. `None` (never set) allows all such
+    /// traffic.
     pub egress_to_node: Option<EgressToNode>,
     /// Whether traffic between nodes is encrypted.
     pub encryption: Encryption,
-    /// Whether its policies may depend on calls, about which proxies of pods ask; only if they are enforced.
+    /// True if policies may match HTTP requests, which pods' proxies check with the agent. Requires `policy`.
     pub service_mesh: bool,
-    /// Whether its established flows may be cached.
+    /// Whether nodes may forward established flows through the BPF flow cache.
     pub fast_path: FastPath,
-    /// Whether its pods' connections are recorded.
+    /// True if nodes record the pods' connections in the flow log.
     pub flow_log: bool,
-    /// The source address of nodes' own connections to its pods on the path `direct`.
+    /// The source address of nodes' own connections to pods on the path `direct`.
     pub node_source_address: NodeSourceAddress,
 }
 
-/// What holds for one address range of a network, and not for all.
+/// Settings that apply to a single pool of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolOptions {
-    /// The paths to its pods on other nodes, best first; at least one.
+    /// The paths to the pool's pods on other nodes, in order of preference. Never empty.
     pub paths: Vec<Path>,
-    /// Whether traffic of its pods that leaves the cluster takes the node's address.
+    /// True if pod traffic that leaves the cluster is masqueraded to the node's address.
     pub masquerade: bool,
-    /// Whether routers outside learn the routes to its pods by BGP.
+    /// True if routes to the pool's pods are advertised to external BGP routers.
     pub is_exported: bool,
-    /// The namespaces whose pods get addresses from it; all unless given.
+    /// The namespaces whose pods get addresses from the pool. `None` selects all namespaces.
     pub namespaces: Option<ObjectSelector>,
 }
 
-/// Why a ClusterNetwork cannot be served.
+/// The reason why a ClusterNetwork is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NetworkError {
-    /// Two pools share addresses.
     #[error("spec.pools: {first} and {second} overlap; use separate ranges")]
-    Overlap {
-        /// The range of one pool.
-        first: Cidr,
-        /// That of the other.
-        second: Cidr,
-    },
-    /// No pool, or too many.
+    Overlap { first: Cidr, second: Cidr },
     #[error("spec.pools: {0} pools; expected at least one and at most {MAX_POOLS}")]
     PoolCount(usize),
-    /// Too many exceptions.
     #[error("spec.masqueradeExempt: {0} ranges; expected at most {MAX_EXEMPT}")]
     ExemptCount(usize),
-    /// One router twice.
     #[error("spec.bgp.peers: {0} is listed twice; remove one")]
     PeerTwice(IpAddr),
-    /// Too many routers.
     #[error("spec.bgp.peers: {0} routers; expected at most {MAX_BGP_PEERS}")]
     PeerCount(usize),
-    /// Nobody would use it.
     #[error("spec.bgp: the fabric is not bgp; set fabric: bgp, or remove spec.bgp")]
     BgpUnused,
-    /// No path.
     #[error("spec.paths: the list is empty; add at least one path")]
     NoPath,
-    /// The datapath switches frames by MAC address, and other networks have none between nodes.
+    /// Open vSwitch forwards frames by MAC address, which only works if one layer 2 segment spans the nodes.
     #[error(
         "spec.vxlan.driver: openvswitch needs a layer 2 network that spans all nodes; set preset: weave and \
          attachment: bridge, or remove the driver"
     )]
     DriverUnused,
-    /// A fixed MTU that IPv6 cannot work with.
     #[error(
         "spec.mtu: {0} bytes are too few for IPv6, which needs 1280 (RFC 8200); raise it or drop the IPv6 pool"
     )]
     MtuTooSmall(Mtu),
-    /// Nobody would enforce what proxies ask for.
     #[error("spec.serviceMesh: this network enforces no policies; set policy: true")]
     MeshWithoutPolicy,
 }
 
 impl ClusterNetwork {
-    /// Fills in the preset's defaults and checks the whole.
+    /// Fills in the preset's defaults and validates the result.
     ///
     /// # Errors
-    /// When the object cannot be served, whatever the cluster looks like.
+    /// Fails if the settings are invalid, regardless of the cluster's state.
     pub fn resolve(&self) -> Result<Network, NetworkError> {
         let spec = &self.spec;
         let preset = spec.preset.unwrap_or(Preset::Flannel);
@@ -411,7 +390,7 @@ impl ClusterNetwork {
         if fabric != Fabric::Bgp && spec.bgp.is_some() {
             return Err(NetworkError::BgpUnused);
         }
-        let pools = spec.pools.clone().unwrap_or_else(|| usual_pools(preset)).into_iter();
+        let pools = spec.pools.clone().unwrap_or_else(|| default_pools(preset)).into_iter();
         let network = Network {
             name: self.metadata.name.clone(),
             preset,
@@ -422,7 +401,7 @@ impl ClusterNetwork {
             attachment: spec.attachment.unwrap_or(preset.attachment()),
             vxlan: spec.vxlan.unwrap_or_default(),
             bgp: (fabric == Fabric::Bgp).then(|| spec.bgp.clone().unwrap_or_default()),
-            // As flannel's manifest has it (`--ip-masq`).
+            // The default matches flannel's manifest, which passes `--ip-masq`.
             masquerade: spec.masquerade.unwrap_or(true),
             masquerade_exempt: spec.masquerade_exempt.clone().unwrap_or_default(),
             mtu: spec.mtu.unwrap_or(MtuChoice::Auto),
@@ -438,8 +417,8 @@ impl ClusterNetwork {
         Ok(network)
     }
 
-    /// Fills in what is decided once where the object leaves it open: the block sizes, and when a network begins to enforce
-    /// policies what pods may send to their own node. One that enforces them already keeps what it has.
+    /// Fills in the unset values that are chosen only once: the block sizes, and `egressToNode` when the network starts
+    /// to enforce policies. A network that already enforces policies keeps its stored `egressToNode`.
     pub fn complete(&mut self, stored: Option<&ClusterNetwork>) {
         let begins = self.enforces_policies() && !stored.is_some_and(ClusterNetwork::enforces_policies);
         let kept = stored.and_then(|stored| stored.spec.egress_to_node);
@@ -449,9 +428,9 @@ impl ClusterNetwork {
         self.size_blocks(stored.as_ref());
     }
 
-    /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for `calico`, and
-    /// `encryption: required` for `weave`. Keeps them when the same file is applied again. Call it only where the network is
-    /// written: a stored network without these values has older defaults.
+    /// Records the defaults of a new network: `fastPath: auto`, `flowLog: true`, `nodeSourceAddress: uplink` for
+    /// `calico`, and `encryption: required` for `weave`. Keeps them when the same file is applied again. Call it only
+    /// where the network is written: a stored network without these values has older defaults.
     pub fn record_defaults(&mut self, stored: Option<&ClusterNetwork>) {
         let recorded = stored.map_or(Some(FastPath::Auto), |stored| stored.spec.fast_path);
         self.spec.fast_path = self.spec.fast_path.or(recorded);
@@ -468,7 +447,8 @@ impl ClusterNetwork {
         }
     }
 
-    /// Fills in the block sizes that are left open: those that this network's pools have already, else the preset's.
+    /// Fills in unset block sizes. A pool that `known` already has keeps its block size, and other pools get the
+    /// preset's.
     pub fn size_blocks(&mut self, known: Option<&Network>) {
         let preset = self.spec.preset.unwrap_or(Preset::Flannel);
         for pool in self.spec.pools.iter_mut().flatten() {
@@ -484,28 +464,28 @@ impl ClusterNetwork {
 }
 
 impl Network {
-    /// Whether egress policies hold towards a pod's own node.
+    /// Returns true if egress policies apply to traffic from a pod to its own node.
     pub fn has_policy_to_node(&self) -> bool {
         self.policy && self.egress_to_node == Some(EgressToNode::Policy)
     }
 
-    /// Whether its pods are in one Ethernet segment over all nodes.
+    /// Returns true if the network's pods share one Ethernet segment that spans all nodes.
     pub fn is_segment(&self) -> bool {
         let is_bridged = self.attachment == Attachment::Bridge && self.fabric == Fabric::Overlay;
         self.preset == Preset::Weave && is_bridged
     }
 
-    /// The ranges of its pools.
+    /// Returns the address ranges of the network's pools.
     pub fn ranges(&self) -> impl Iterator<Item = Cidr> {
         self.pools.iter().map(Pool::cidr)
     }
 
-    /// The paths to the pods of a range on other nodes, best first.
+    /// Returns the paths to pods in `range` on other nodes, in order of preference.
     pub fn paths_to(&self, range: &Cidr) -> &[Path] {
         self.options(range).map_or(self.paths.as_slice(), |options| options.paths.as_slice())
     }
 
-    /// Whether traffic of the pods of a range that leaves the cluster takes the node's address.
+    /// Returns true if traffic from pods in `range` is masqueraded when it leaves the cluster.
     pub fn masquerades(&self, range: &Cidr) -> bool {
         self.options(range).map_or(self.masquerade, |options| options.masquerade)
     }
@@ -515,8 +495,8 @@ impl Network {
         pools.find(|(pool, _)| pool.covers(range)).map(|(_, options)| options)
     }
 
-    /// Whether all new pods on this node get an address of this family. They do not if none of its pools is for all of them,
-    /// while others are for some.
+    /// Returns true if all new pods on this node get an address of this family. That needs a pool of the family that is
+    /// open to all pods, unless no pool at all assigns addresses automatically.
     pub fn gives(&self, family: Family) -> bool {
         let is_open = |pool: &Pool| matches!(pool.access(), PoolAccess::All | PoolAccess::Selected);
         let has_open = self.pools.iter().any(is_open);
@@ -524,7 +504,7 @@ impl Network {
         giving.any(|pool| pool.family() == family)
     }
 
-    /// Whether any pool is of this family.
+    /// Returns true if the network has a pool of this address family.
     pub fn has_family(&self, family: Family) -> bool {
         self.pools.iter().any(|pool| pool.family() == family)
     }
@@ -567,7 +547,7 @@ fn check_peers(peers: &[BgpRouter]) -> Result<(), NetworkError> {
     twice.map_or(Ok(()), |peer| Err(NetworkError::PeerTwice(peer.address)))
 }
 
-/// The first two pools that share addresses.
+/// Returns the ranges of the first two pools that overlap.
 fn overlapping(pools: &[Pool]) -> Option<(Cidr, Cidr)> {
     pools.iter().enumerate().find_map(|(at, first)| {
         let second = pools.iter().skip(at + 1).find(|other| first.cidr().overlaps(&other.cidr()))?;
@@ -575,13 +555,13 @@ fn overlapping(pools: &[Pool]) -> Option<(Cidr, Cidr)> {
     })
 }
 
-/// A pool with a block size: its own, else the one that it had, else the preset's.
+/// Returns the pool with a block size: the configured one, else the previous one, else the preset's.
 fn sized(pool: Pool, had: Option<u8>, preset: Preset) -> Pool {
     let block_size = had.or(preset.block_size(pool.family()));
     pool.sized(block_size)
 }
 
-fn usual_pools(preset: Preset) -> Vec<Pool> {
+fn default_pools(preset: Preset) -> Vec<Pool> {
     let pool = |cidr| Pool::new(cidr, preset.block_size(Family::Ipv4)).ok();
     preset.pool().parse().ok().and_then(pool).into_iter().collect()
 }

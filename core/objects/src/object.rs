@@ -1,4 +1,5 @@
-//! Reading the objects that people write: YAML or JSON, one or several in a text, errors with line and column.
+//! Parses the objects that users write. The input is YAML or JSON with one or more objects, and errors have a line and
+//! column.
 
 mod define;
 mod json;
@@ -24,11 +25,11 @@ pub use kind::NoKind;
 pub use table::{Object, ObjectKind, PolicyObject, PolicyObjectKind};
 pub use yaml::{AliasBudget, from_yaml, options, reason};
 
-/// The largest text that is read: 1 MiB.
+/// Maximum size of the input: 1 MiB.
 pub const MAX_TEXT: usize = 1 << 20;
-/// The most objects in one text.
+/// Maximum number of objects in one input.
 pub const MAX_OBJECTS: usize = 10_000;
-/// The largest object in bytes of JSON, which stores keep: 1000 KiB.
+/// Maximum size of an object as JSON, the form in which it is stored: 1000 KiB.
 pub const MAX_OBJECT: usize = 1000 << 10;
 
 impl Object {
@@ -37,7 +38,7 @@ impl Object {
         self.metadata().object_name().to_string()
     }
 
-    /// Returns the object's namespace for changing, or `None` if its kind has no namespaces.
+    /// Returns a mutable reference to the object's namespace, or `None` if its kind is not namespaced.
     pub fn namespace_mut(&mut self) -> Option<&mut Name> {
         self.metadata_mut().namespace_mut()
     }
@@ -56,7 +57,7 @@ impl Object {
         self
     }
 
-    /// Whether it says the same as another, wherever the two were written.
+    /// Returns true if the objects are equal, ignoring the file and line that each was applied from.
     pub fn says_the_same(&self, other: &Object) -> bool {
         self == other || self.clone().from_source(None) == other.clone().from_source(None)
     }
@@ -73,7 +74,8 @@ impl PolicyObject {
         }
     }
 
-    /// Returns the reason why Calico would reject this object, and `apply` does. An object that is already stored stays in force.
+    /// Returns the reason why Calico and `tartan apply` reject this object, if any. An object that is already stored
+    /// stays in force despite the error.
     pub fn hazard(&self) -> Option<String> {
         let mistake = match self {
             PolicyObject::CalicoNetworkPolicy(policy) => policy.not_in_files(),
@@ -86,59 +88,43 @@ impl PolicyObject {
     }
 }
 
-/// What is wrong with a text, and where.
+/// An error in a file of objects, with its position. Lines and columns count from 1.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ObjectError {
-    /// The text does not say what it should.
+    /// A syntax error, or an invalid key or value.
     #[error("{file}:{line}:{column}: {reason}")]
-    Text {
-        /// Where the text is from.
-        file: String,
-        /// The line, counted from 1.
-        line: u64,
-        /// The column, counted from 1.
-        column: u64,
-        /// What is wrong there.
-        reason: String,
-    },
-    /// The object is well written but cannot be served.
+    Text { file: String, line: u64, column: u64, reason: String },
+    /// A ClusterNetwork that parses, but whose settings are invalid.
     #[error("{file}:{line}: {source}")]
     Network {
-        /// Where the text is from.
         file: String,
-        /// The line that the object begins at.
+        /// The object's first line.
         line: u64,
-        /// Why.
         source: NetworkError,
     },
-    /// The object is well written but larger than what is kept.
+    /// An object that parses, but exceeds [`MAX_OBJECT`].
     #[error("{file}:{line}: the object is larger than {} KiB; split it", MAX_OBJECT >> 10)]
     TooLarge {
-        /// Where the text is from.
         file: String,
-        /// The line that the object begins at.
+        /// The object's first line.
         line: u64,
     },
-    /// Too much text or too many objects.
+    /// The input is too long, has too many objects, or its YAML aliases expand to too much data.
     #[error("{file}: {what}")]
     TooMuch {
-        /// Where the text is from.
         file: String,
-        /// The limit that was met.
+        /// A description of the exceeded limit.
         what: &'static str,
     },
-    /// Nothing in it.
+    /// The input contains no object.
     #[error("{file}: no object found; expected one with apiVersion, kind and metadata")]
-    Empty {
-        /// Where the text is from.
-        file: String,
-    },
+    Empty { file: String },
 }
 
-/// Reads every object in a text. `file` is named in errors, and noted as where the objects were written.
+/// Parses all objects in `text`. The name `file` appears in errors, and is recorded as each object's source.
 ///
 /// # Errors
-/// At the first thing that is wrong; nothing is taken from a text with an error in it.
+/// Fails at the first error. No objects are returned in that case.
 pub fn parse(file: &str, text: &str) -> Result<Vec<Object>, ObjectError> {
     let too_much = |what| ObjectError::TooMuch { file: file.into(), what };
     if text.len() > MAX_TEXT {
@@ -157,16 +143,15 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Object>, ObjectError> {
     if objects.is_empty() { Err(ObjectError::Empty { file: file.into() }) } else { Ok(objects) }
 }
 
-/// One YAML document and where it begins.
+/// One YAML document and its position in the file.
 #[derive(Debug, Clone, Copy)]
 pub struct Document<'a> {
-    /// The number of lines before it.
+    /// The number of lines in the file before this document.
     pub offset: u64,
-    /// Its own text.
     pub text: &'a str,
 }
 
-/// Just enough of an object to know what to read it as.
+/// The `apiVersion` and `kind` of an object, which determine the type to parse it as.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Head {
@@ -175,7 +160,7 @@ struct Head {
     kind: String,
 }
 
-/// A document of a file, as an object.
+/// An [`ObjectReader`] for a YAML document and the name of its file.
 struct InFile<'a>(&'a Document<'a>, &'a str);
 
 impl ObjectReader for InFile<'_> {
@@ -186,8 +171,8 @@ impl ObjectReader for InFile<'_> {
     }
 }
 
-/// Cuts a text at its separators (YAML 1.2.2, section 9.1.4), which may have a comment behind them. Documents without any content
-/// are left out.
+/// Splits YAML text into documents at its `---` lines (YAML 1.2.2, section 9.1.4), which may end with a comment. Empty
+/// documents are omitted.
 pub fn documents(text: &str) -> Vec<Document<'_>> {
     let mut documents = Vec::new();
     let (mut start, mut offset) = (0, 0);
@@ -206,8 +191,8 @@ pub fn documents(text: &str) -> Vec<Document<'_>> {
 }
 
 fn is_separator(line: &str) -> bool {
-    let behind = line.strip_prefix("---").map(str::trim_start);
-    behind.is_some_and(|behind| behind.is_empty() || (behind.starts_with('#') && !line.starts_with("---#")))
+    let rest = line.strip_prefix("---").map(str::trim_start);
+    rest.is_some_and(|rest| rest.is_empty() || (rest.starts_with('#') && !line.starts_with("---#")))
 }
 
 impl Document<'_> {
@@ -224,7 +209,7 @@ impl Document<'_> {
         {
             return Err(ObjectError::Network { file: file.into(), line: self.first_line(), source });
         }
-        // A short text may stand for much: by aliases, and by what is filled in.
+        // YAML aliases and default values can expand a short document into a large object.
         if serde_json::to_vec(&object).is_ok_and(|json| json.len() > MAX_OBJECT) {
             return Err(ObjectError::TooLarge { file: file.into(), line: self.first_line() });
         }
@@ -244,9 +229,9 @@ impl Document<'_> {
     fn unknown(&self, file: &str, head: &Head) -> ObjectError {
         let short = |text: &str| text.chars().take(64).collect::<String>();
         let kind = short(&head.kind);
-        // Another group may have a kind of a known name.
-        let namesakes = ObjectKind::ALL.iter().filter(|known| known.name() == head.kind);
-        let versions = namesakes.map(|known| known.api_version()).collect::<Vec<_>>().join(" or ");
+        // The kind may have a known name but belong to another API group.
+        let same_name = ObjectKind::ALL.iter().filter(|known| known.name() == head.kind);
+        let versions = same_name.map(|known| known.api_version()).collect::<Vec<_>>().join(" or ");
         let reason = match &head.api_version {
             Some(version) if !versions.is_empty() => {
                 format!("apiVersion {:?} is not supported for {kind}; write {versions}", short(version))
@@ -263,7 +248,7 @@ impl Document<'_> {
         from_yaml(self.text).map_err(|error| self.mistake(file, &error))
     }
 
-    /// Places an error of the parser in the file.
+    /// Converts a YAML parser error into an error with its position in the file.
     fn mistake(&self, file: &str, error: &serde_saphyr::Error) -> ObjectError {
         let at = error.location();
         let is_template = self.is_template() && from_yaml::<IgnoredAny>(self.text).is_err();
@@ -276,7 +261,7 @@ impl Document<'_> {
         }
     }
 
-    /// Whether it holds what a program such as Helm fills in.
+    /// Returns true if the document contains `{{ }}` placeholders, as an unrendered Helm template does.
     fn is_template(&self) -> bool {
         self.text.contains("{{") && self.text.contains("}}")
     }

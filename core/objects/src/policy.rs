@@ -1,4 +1,4 @@
-//! `networking.k8s.io/v1` NetworkPolicy as people write it (Kubernetes API reference, NetworkPolicySpec).
+//! Kubernetes' NetworkPolicy, `networking.k8s.io/v1` (Kubernetes API reference, NetworkPolicySpec).
 
 use std::fmt;
 
@@ -12,72 +12,49 @@ use crate::label::LabelSelector;
 use crate::meta::ObjectMeta;
 use crate::written::{NumberOrText, OrEmpty, Whole};
 
-/// The most rules of a policy in one direction.
+/// Maximum number of rules per direction in a policy.
 pub const MAX_RULES: usize = 16_384;
-/// The most peers, and the most ports, of a rule.
+/// Maximum length of a rule's list of peers, and of its list of ports.
 pub const MAX_PARTS: usize = 16_384;
 
-/// What is wrong with a policy.
+/// The reason why a NetworkPolicy is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PolicyError {
-    /// A peer that says nothing, or too much.
     #[error("a peer must have either ipBlock or selectors (podSelector, namespaceSelector or both)")]
     Peer,
-    /// An exception that is not within.
     #[error("except {except} is not within {cidr}")]
-    Except {
-        /// The range.
-        cidr: Cidr,
-        /// The exception.
-        except: Cidr,
-    },
-    /// A port that there is not.
+    Except { cidr: Cidr, except: Cidr },
     #[error(
         "{text} is not a port: use 1 to 65535, or a name of at most 15 lowercase letters, digits and single `-`"
     )]
-    Port {
-        /// What was given.
-        text: String,
-    },
-    /// A range without a first port.
+    Port { text: String },
     #[error("endPort needs a numeric port")]
     EndWithoutPort,
-    /// A range backwards.
     #[error("endPort {end} is below port {port}")]
-    Backwards {
-        /// The first.
-        port: u16,
-        /// The last.
-        end: u16,
-    },
-    /// Too much of something.
+    Backwards { port: u16, end: u16 },
+    /// A list exceeds its maximum length.
     #[error("at most {most} {what} are allowed; split the policy")]
     TooMany {
-        /// How many there may be.
         most: usize,
-        /// Of what.
+        /// The name of the list's elements, for the message.
         what: &'static str,
     },
 }
 
 impl PolicyError {
-    /// The error for a text that names no port.
+    /// Returns the error for an invalid port name.
     pub(crate) fn port(text: &str) -> PolicyError {
         PolicyError::Port { text: format!("{:?}", text.chars().take(64).collect::<String>()) }
     }
 }
 
-/// A NetworkPolicy: what the pods of a namespace may receive and send.
+/// A NetworkPolicy, which restricts the ingress and egress traffic of pods in one namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", from = "WrittenPolicy")]
 pub struct NetworkPolicy {
-    /// Always `networking.k8s.io/v1`.
     pub api_version: PolicyVersion,
-    /// Always `NetworkPolicy`.
     pub kind: PolicyKind,
-    /// Its name, namespace and labels.
     pub metadata: ObjectMeta,
-    /// What it says.
     pub spec: PolicySpec,
 }
 
@@ -88,7 +65,7 @@ struct WrittenPolicy {
     kind: PolicyKind,
     metadata: ObjectMeta,
     spec: Option<PolicySpec>,
-    /// What servers of before 1.28 put there.
+    /// Ignored. API servers before 1.28 add this field.
     #[serde(rename = "status")]
     _status: Option<IgnoredAny>,
 }
@@ -100,39 +77,33 @@ impl From<WrittenPolicy> for NetworkPolicy {
     }
 }
 
-/// The one API version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyVersion {
-    /// The first.
     #[serde(rename = "networking.k8s.io/v1")]
     V1,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolicyKind {
-    /// A policy of Kubernetes.
     NetworkPolicy,
 }
 
-/// What a policy says.
+/// The `spec` of a NetworkPolicy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, try_from = "WrittenSpec")]
 pub struct PolicySpec {
-    /// The pods of its namespace that it is about.
+    /// Selects the pods in the policy's namespace that the policy applies to.
     pub pod_selector: LabelSelector,
-    /// In which directions it isolates them.
+    /// The directions in which the selected pods are isolated.
     pub policy_types: Vec<Direction>,
-    /// What they may receive.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<IngressRule>,
-    /// What they may send.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<EgressRule>,
 }
 
 impl Default for PolicySpec {
-    /// In which nothing is written: it isolates all pods of its namespace in what they receive.
+    /// Returns the empty spec, which isolates all pods in the namespace for ingress.
     fn default() -> Self {
         let pod_selector = LabelSelector::default();
         PolicySpec {
@@ -144,52 +115,49 @@ impl Default for PolicySpec {
     }
 }
 
-/// Without types a policy is for what pods receive, and for what they send if it has rules for that.
+/// Returns the default `policyTypes`: always Ingress, and also Egress if the policy has egress rules.
 fn types_by_rules(egress: &[EgressRule]) -> Vec<Direction> {
     let sends = (!egress.is_empty()).then_some(Direction::Egress);
     [Direction::Ingress].into_iter().chain(sends).collect()
 }
 
-/// A direction, as seen from the pod.
+/// The direction of a connection, as seen from the pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Direction {
-    /// Connections to it.
+    /// Connections to the pod.
     Ingress,
-    /// Connections that it opens.
+    /// Connections that the pod opens.
     Egress,
 }
 
-/// What pods may receive: from any of the peers, to any of the ports. No peers are all peers, no ports all ports.
+/// Allows connections from any of the peers to any of the ports. An empty list matches all peers or all ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IngressRule {
-    /// From whom.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub from: Parts<Peer>,
-    /// To which ports of theirs.
+    /// The destination ports on the selected pods.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub ports: Parts<PolicyPort>,
 }
 
-/// What pods may send: to any of the peers, to any of the ports. No peers are all peers, no ports all ports.
+/// Allows connections to any of the peers on any of the ports. An empty list matches all peers or all ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EgressRule {
-    /// To whom.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub to: Parts<Peer>,
-    /// To which ports of theirs.
+    /// The destination ports on the peers.
     #[serde(default, skip_serializing_if = "Parts::is_empty")]
     pub ports: Parts<PolicyPort>,
 }
 
-/// A list of a rule; `null` is an empty one, and an element that is `null` one in which nothing is written.
+/// A list of at most [`MAX_PARTS`] elements. `null` is parsed as an empty list, and a `null` element as `{}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Option<Vec<OrEmpty<T>>>", bound(deserialize = "T: Deserialize<'de>"))]
 pub struct Parts<T>(pub Vec<T>);
 
 impl<T> Parts<T> {
-    /// Whether there are none.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -219,58 +187,51 @@ fn rules<T>(list: Option<Vec<OrEmpty<T>>>) -> Result<Vec<T>, PolicyError> {
     Ok(list.into_iter().map(|OrEmpty(rule)| rule).collect())
 }
 
-/// Whom a rule is about.
+/// The other end of a connection that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", try_from = "WrittenPeer", into = "WrittenPeer")]
 pub enum Peer {
-    /// Addresses.
     Block(IpBlock),
-    /// Pods: without a namespace selector of the policy's own namespace, without a pod selector all of them.
+    /// Pods that are selected by labels.
     Pods {
-        /// In which namespaces.
+        /// `None` selects the policy's own namespace.
         namespaces: Option<LabelSelector>,
-        /// Which pods.
+        /// `None` selects all pods in the selected namespaces.
         pods: Option<LabelSelector>,
     },
 }
 
-/// A range of addresses without some. As in Kubernetes, bits behind the prefix may be written; they say nothing:
-/// `10.1.2.3/8` is kept, and shown, as `10.0.0.0/8`.
+/// An address range with exceptions. As in Kubernetes, host bits are accepted and ignored: `10.1.2.3/8` is stored and
+/// shown as `10.0.0.0/8`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", try_from = "WrittenBlock")]
 pub struct IpBlock {
-    /// The range.
     pub cidr: Cidr,
-    /// What is not meant of it.
+    /// Subranges that are excluded from `cidr`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<Cidr>,
 }
 
-/// Ports of a protocol.
+/// A protocol and the ports that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", try_from = "WrittenPort", into = "WrittenPort")]
 pub struct PolicyPort {
-    /// The protocol.
     pub protocol: Protocol,
-    /// Which ports.
     pub ports: Ports,
 }
 
-/// A protocol with ports that policies speak of.
+/// A transport protocol whose ports policies can match.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Protocol {
-    /// TCP, unless another is given.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
-    /// SCTP.
     Sctp,
 }
 
 impl Protocol {
-    /// Its number (IANA, Protocol Numbers).
+    /// Returns the IP protocol number (IANA, Protocol Numbers).
     pub const fn number(self) -> u8 {
         match self {
             Protocol::Tcp => 6,
@@ -290,14 +251,13 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// Which ports.
+/// The ports that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ports {
-    /// All.
     All,
-    /// From one to another, both meant.
+    /// An inclusive range of ports.
     Range(u16, u16),
-    /// That which the pod at the other end calls so.
+    /// A port name, which is looked up in the pod's container ports.
     Named(String),
 }
 
@@ -363,7 +323,7 @@ struct WrittenBlock {
     except: Option<Vec<Masked>>,
 }
 
-/// A range whose bits behind the prefix are dropped.
+/// A CIDR that is parsed with its host bits cleared.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 struct Masked(Cidr);
@@ -431,14 +391,14 @@ impl From<PolicyPort> for WrittenPort {
     }
 }
 
-/// A port by its number.
+/// Checks that a number is a valid port, from 1 to 65535.
 pub(crate) fn port_number(port: i64) -> Result<u16, PolicyError> {
     let fits = u16::try_from(port).ok().filter(|port| *port > 0);
     fits.ok_or_else(|| PolicyError::Port { text: port.to_string() })
 }
 
-/// A service name (RFC 6335, section 5.1): 1 to 15 letters, digits and `-`, with a letter, and no `-` at an edge or beside
-/// another. Kubernetes wants lowercase.
+/// Returns true for a valid port name (RFC 6335, section 5.1): 1 to 15 letters, digits and hyphens, with at least one
+/// letter and no leading, trailing or double hyphen. Kubernetes also requires lowercase.
 pub(crate) fn is_port_name(name: &str) -> bool {
     (1..=15).contains(&name.len())
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')

@@ -1,4 +1,4 @@
-//! Passwords that an object names and does not contain. Each node has them in files.
+//! References from objects to passwords. Each node reads the passwords from local files.
 
 use std::path::{Path, PathBuf};
 
@@ -6,42 +6,41 @@ use serde::{Deserialize, Serialize};
 use tartan_model::Name;
 use thiserror::Error;
 
-/// The folder of these files on each node: `NAME/KEY` below it.
+/// The directory with the password files on each node. A file's path within it is `NAME/KEY`.
 pub const FOLDER: &str = "/etc/tartan/secrets";
-/// The file with the password of the cluster, by which nodes agree on keys. It is the key `password` of the Secret `encryption`.
+/// The file with the cluster's password, which nodes use for key exchange. It is the key `password` of the Secret
+/// `encryption`.
 pub const CLUSTER_PASSWORD: &str = "/etc/tartan/secrets/encryption/password";
 
-/// Where a password is, as a BGPPeer of Calico says it.
+/// A reference to a password, in the format of Calico's BGPPeer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PasswordSource {
-    /// The key of a Secret.
     pub secret_key_ref: SecretKeyRef,
 }
 
-/// A key of a Secret.
+/// A reference to one key of a Secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecretKeyRef {
-    /// The Secret's name.
     pub name: Name,
-    /// The key.
     pub key: SecretKey,
 }
 
 impl SecretKeyRef {
-    /// The file that has the value, in a folder of Secrets. The names cannot lead out of that folder.
+    /// Returns the path of the value's file in a directory of Secrets. The names are validated, so the path cannot
+    /// escape that directory.
     pub fn path(&self, folder: &Path) -> PathBuf {
         folder.join(self.name.as_str()).join(&self.key.0)
     }
 }
 
-/// The name of a key in a Secret, as Kubernetes allows it.
+/// The name of a key in a Secret, validated by Kubernetes' rules.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SecretKey(String);
 
-/// A text is not the name of a key.
+/// The error for a string that is not a valid Secret key.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "{0:?} is not a valid Secret key: use at most 253 letters, digits, '-', '_' and '.', and not two dots at \
@@ -79,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn names_do_not_lead_out_of_the_folder() {
+    fn secret_names_cannot_escape_the_directory() {
         assert_eq!(path("bgp", "r1.example_A"), Some("/etc/tartan/secrets/bgp/r1.example_A".into()));
         let long = "x".repeat(254);
         for (name, key) in [

@@ -1,4 +1,4 @@
-//! `v1` Services, which rules of policies name, and what is behind them.
+//! Kubernetes Services, which policy rules can refer to, and their backends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,20 +13,18 @@ use crate::written::{NumberOrText, Whole};
 
 kind!(ServiceKind { Service });
 
-/// A Service.
 pub type Service = NamespacedResource<ServiceKind, ServiceSpec, CoreVersion>;
 
-/// What policies ask of a Service. Other keys are passed over.
+/// The fields of a Service that policies use. Other keys are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WrittenSpec")]
 pub struct ServiceSpec {
-    /// The labels of the pods that are behind it; without any, somebody else says who is.
+    /// The labels that select the backend pods. If empty, the Service's endpoints are managed externally.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub selector: BTreeMap<String, String>,
-    /// Its ports.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ServicePort>,
-    /// Its addresses within the cluster; none of a headless one.
+    /// The cluster IPs. Empty for a headless Service.
     #[serde(rename = "clusterIPs", skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
 }
@@ -35,22 +33,20 @@ pub struct ServiceSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "WrittenPort", into = "WrittenPort")]
 pub struct ServicePort {
-    /// The protocol.
     pub protocol: Protocol,
-    /// The port at the Service's own addresses; 0 of objects that were stored before it was kept.
+    /// The port on the Service's own addresses. It is 0 in objects that were stored before this field existed.
     pub port: u16,
-    /// The port of the pods that it leads to, by number or name.
+    /// The target port on the backend pods, by number or name.
     pub target: Ports,
 }
 
-/// An endpoint behind a Service.
+/// A backend endpoint of a Service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
-    /// Its address.
     pub address: IpAddr,
-    /// The number of the protocol; 0 of a Service without ports, of which only addresses are known.
+    /// The IP protocol number, or 0 if the Service has no ports and only the address is known.
     pub protocol: u8,
-    /// Its port; None if the Service leads to all of the protocol.
+    /// The backend's port, or `None` for all ports of the protocol.
     pub port: Option<u16>,
 }
 
@@ -61,7 +57,7 @@ struct WrittenSpec {
     selector: BTreeMap<String, String>,
     #[serde(deserialize_with = "nullable")]
     ports: Vec<ServicePort>,
-    /// Servers before 1.20 have no list. `None`, as text, stands for no address.
+    /// API servers before 1.20 have only this field, not `clusterIPs`. The string `None` means no address.
     #[serde(rename = "clusterIP")]
     cluster_ip: Option<String>,
     #[serde(rename = "clusterIPs")]
@@ -90,7 +86,7 @@ struct WrittenPort {
 impl TryFrom<WrittenPort> for ServicePort {
     type Error = PolicyError;
 
-    /// Without a target it is the port of the Service itself.
+    /// The target port defaults to the Service's own port.
     fn try_from(written: WrittenPort) -> Result<Self, PolicyError> {
         let number = |port: i64| port_number(port).map(|port| Ports::Range(port, port));
         let port = written.port.map_or(Ok(0), |Whole(port)| port_number(port))?;
@@ -125,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_leads_to_ports_of_pods() {
+    fn service_ports_map_to_target_ports() {
         let ports = json!([
             {"name": "http", "port": 80, "targetPort": 8080, "nodePort": 30080},
             {"port": 53, "protocol": "UDP", "targetPort": "dns"},
@@ -142,7 +138,7 @@ mod tests {
         assert!(serde_json::from_value::<ServicePort>(json!({})).is_err());
         let stored = json!({"protocol": "TCP", "targetPort": 80});
         let stored: ServicePort = serde_json::from_value(stored).unwrap();
-        assert_eq!((stored.port, stored.target), (0, Ports::Range(80, 80)), "as it was kept before");
+        assert_eq!((stored.port, stored.target), (0, Ports::Range(80, 80)), "the older stored format");
     }
 
     #[test]

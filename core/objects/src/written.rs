@@ -1,4 +1,4 @@
-//! Values as people write them and Kubernetes reads them.
+//! Lenient deserializers that accept the same forms of values as Kubernetes.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -8,11 +8,10 @@ use serde::de::value::MapDeserializer;
 use serde::de::{Error, IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// A whole number, also written `80.0` or in quotes.
+/// An integer, which may also be written as `80.0` or in quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Whole(pub(crate) i64);
 
-/// A number or a text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub(crate) enum NumberOrText {
@@ -21,7 +20,7 @@ pub(crate) enum NumberOrText {
 }
 
 impl NumberOrText {
-    /// As text, however it was written.
+    /// Returns the value as a string, formatting a number in decimal.
     pub(crate) fn into_text(self) -> String {
         match self {
             NumberOrText::Number(number) => number.to_string(),
@@ -30,7 +29,7 @@ impl NumberOrText {
     }
 }
 
-/// An object; `null` is one in which nothing is written.
+/// Deserializes `null` as an empty map, so that `T` gets its default fields.
 pub(crate) struct OrEmpty<T>(pub(crate) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for OrEmpty<T> {
@@ -45,7 +44,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for OrEmpty<T> {
     }
 }
 
-/// A key that may be written and has no effect.
+/// The value of a key that is accepted but has no effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Ignored;
 
@@ -55,7 +54,7 @@ impl<'de> Deserialize<'de> for Ignored {
     }
 }
 
-/// Reads a value that is written as text. `null` and an empty text stand for none.
+/// Parses a value from a string. `null` and the empty string become `None`.
 pub(crate) fn unless_empty<'de, D, T>(from: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -65,7 +64,7 @@ where
     text.filter(|text| !text.is_empty()).map(|text| text.parse().map_err(D::Error::custom)).transpose()
 }
 
-/// Converts numbers and text that a visitor finds.
+/// A type that [`NumberVisitor`] can build from a number or a string.
 trait FromNumber: Sized {
     const EXPECTED: &'static str;
     fn from_number(number: i64) -> Self;
@@ -114,7 +113,7 @@ impl<T: FromNumber> Visitor<'_> for NumberVisitor<T> {
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<T, E> {
-        // Rust prints a whole number without a point, whatever its size.
+        // Rust formats an integral float of any size without a decimal point, so only those parse as integers.
         format!("{number}").parse().map(T::from_number).map_err(|_| E::custom("expected a whole number"))
     }
 

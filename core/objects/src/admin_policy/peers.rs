@@ -1,5 +1,5 @@
-//! Reads the peers of admin policies. Releases 0.1.1 and 0.1.2 of network-policy-api nest the namespace selector one level deeper
-//! than later ones, under the same API version.
+//! Reads the peers of admin policies. Releases 0.1.1 and 0.1.2 of network-policy-api nest the namespace selector one
+//! level deeper than later ones, under the same API version.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nested_form_of_early_releases_means_the_same() {
+    fn the_nested_selector_of_early_releases_is_equivalent() {
         let team = "{matchLabels: {team: a}}";
         for (early, current) in [
             (format!("{{namespaces: {{namespaceSelector: {team}}}}}"), format!("{{namespaces: {team}}}")),

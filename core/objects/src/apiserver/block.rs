@@ -1,4 +1,5 @@
-//! AddressBlock: a part of a pool that one node gives addresses from, where Kubernetes gives nodes no ranges.
+//! AddressBlock: a part of a pool from which one node assigns addresses. It is used if Kubernetes assigns no pod CIDRs
+//! to nodes.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, NetworkName, NodeId, NodeName};
@@ -6,43 +7,35 @@ use tartan_model::{Cidr, NetworkName, NodeId, NodeName};
 use super::KubeMeta;
 use crate::network::ApiVersion;
 
-/// A block that a node has claimed. Of two nodes that create it the first has it.
+/// An address block that a node has claimed. If two nodes try to create the same block, the first one wins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AddressBlock {
-    /// Always `tartan.dev/v1alpha1`.
     pub api_version: ApiVersion,
-    /// Always `AddressBlock`.
     pub kind: AddressBlockKind,
-    /// Its name, which follows from network and range, and its owner.
+    /// The name is derived from the network and the range. The owner is the Node.
     pub metadata: KubeMeta,
-    /// Whose it is.
     pub spec: AddressBlockSpec,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AddressBlockKind {
-    /// A block that a node has claimed.
     AddressBlock,
 }
 
-/// Whose a block is.
+/// The range of a block, and the node that has claimed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AddressBlockSpec {
-    /// The network whose pods get addresses from it.
+    /// The network whose pods get addresses from the block.
     pub network: NetworkName,
-    /// The range.
     pub cidr: Cidr,
-    /// The node's id.
     pub node: NodeId,
-    /// The node's name.
     pub node_name: NodeName,
 }
 
 impl AddressBlock {
-    /// The block that a node claims with this.
+    /// Returns the object that a node creates to claim a block.
     pub fn new(node: &KubeMeta, spec: AddressBlockSpec) -> AddressBlock {
         let metadata = KubeMeta::owned_by(node, AddressBlock::name(&spec.network, &spec.cidr));
         AddressBlock {
@@ -53,9 +46,9 @@ impl AddressBlock {
         }
     }
 
-    /// The name of the object for a block: `default.10-244-3-0-24`.
+    /// Returns the object name for a block, such as `default.10-244-3-0-24`.
     pub fn name(network: &NetworkName, cidr: &Cidr) -> String {
-        // An IPv6 address may have colons side by side, and no pool begins with one.
+        // The name is valid for IPv6 too: `::` becomes `--`, and no pool starts with a colon.
         format!("{network}.{}", cidr.to_string().replace(['.', ':', '/'], "-"))
     }
 }
@@ -67,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_block_has_a_name_that_kubernetes_takes() {
+    fn block_names_are_valid_in_kubernetes() {
         let names = ["10.244.3.0/24", "fd00:10:244::/56", "fd00::/64"].map(|cidr| {
             let name = AddressBlock::name(&"default".parse().unwrap(), &cidr.parse().unwrap());
             assert!(name.parse::<Name>().is_ok(), "{name}");

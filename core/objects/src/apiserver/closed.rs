@@ -1,4 +1,5 @@
-//! What stands in for policies that are not understood, as those of a later release: never more is allowed than they say.
+//! Fail-closed replacements for policies that cannot be parsed, such as those written for a later release. A
+//! replacement never allows more than the original.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -14,9 +15,11 @@ use crate::policy::Direction;
 
 const LISTS: [(&str, Direction); 2] = [("ingress", Direction::Ingress), ("egress", Direction::Egress)];
 
-/// Returns what stands in for an object of which a rule is not understood. A rule of Calico that denies or passes connections
-/// denies all of them then, and one that allows or logs some is left out. None if something else is not understood, such as the
-/// selector: nobody knows then whom it is about.
+/// Returns a fail-closed replacement for an object with a rule that cannot be parsed. In Calico's kinds, such a `Deny`
+/// or `Pass` rule is replaced by one that denies everything, and such an `Allow` or `Log` rule is dropped.
+///
+/// Returns `None` if another part, such as the selector, cannot be parsed, because the affected endpoints are then
+/// unknown.
 pub fn closed_object(kind: PolicyObjectKind, value: &Value) -> Option<PolicyObject> {
     let mut value = value.clone();
     let spec = value.get_mut("spec")?;
@@ -25,14 +28,14 @@ pub fn closed_object(kind: PolicyObjectKind, value: &Value) -> Option<PolicyObje
         | PolicyObjectKind::GlobalNetworkPolicy
         | PolicyObjectKind::StagedNetworkPolicy
         | PolicyObjectKind::StagedGlobalNetworkPolicy
-        | PolicyObjectKind::Profile => close_calicos(spec, kind != PolicyObjectKind::Profile),
+        | PolicyObjectKind::Profile => close_calico_rules(spec, kind != PolicyObjectKind::Profile),
         PolicyObjectKind::ClusterNetworkPolicy => {
-            close_clusters::<ClusterPolicySpec>(spec, &json!({"tier": "Admin"}))
+            close_cluster_rules::<ClusterPolicySpec>(spec, &json!({"tier": "Admin"}))
         }
         PolicyObjectKind::AdminNetworkPolicy | PolicyObjectKind::BaselineAdminNetworkPolicy => {
-            close_clusters::<AdminPolicySpec>(spec, &json!({}));
+            close_cluster_rules::<AdminPolicySpec>(spec, &json!({}));
         }
-        PolicyObjectKind::AuthorizationPolicy => close_istios(spec),
+        PolicyObjectKind::AuthorizationPolicy => close_istio_rules(spec),
         _ => return None,
     }
     match read(ObjectKind::Policy(kind), value) {
@@ -41,10 +44,11 @@ pub fn closed_object(kind: PolicyObjectKind, value: &Value) -> Option<PolicyObje
     }
 }
 
-fn close_calicos(spec: &mut Value, has_types: bool) {
+fn close_calico_rules(spec: &mut Value, has_types: bool) {
     let has = |key: &str| spec.get(key).and_then(Value::as_array).is_some_and(|list| !list.is_empty());
     if has_types && !has("types") {
-        // Without its rules the policy would be about other directions.
+        // Set `types` explicitly, because dropping rules could change the directions that the policy applies to by
+        // default.
         let types = match (has("ingress"), has("egress")) {
             (false, true) => json!(["Egress"]),
             (true, true) => json!(["Ingress", "Egress"]),
@@ -62,8 +66,8 @@ fn close_calicos(spec: &mut Value, has_types: bool) {
         let Some(rules) = spec.get_mut(key).and_then(Value::as_array_mut) else { continue };
         rules.retain_mut(|rule| {
             let action = rule.get("action").and_then(Value::as_str);
-            let is_left_out = matches!(action, Some("Allow" | "Log"));
-            if !is_understood(rule) && !is_left_out {
+            let is_dropped = matches!(action, Some("Allow" | "Log"));
+            if !is_understood(rule) && !is_dropped {
                 *rule = json!({"action": "Deny"});
             }
             is_understood(rule)
@@ -71,8 +75,9 @@ fn close_calicos(spec: &mut Value, has_types: bool) {
     }
 }
 
-/// Replaces the peers of such rules with an unknown one. `required` has the keys that only a `Spec` needs.
-fn close_clusters<Spec: DeserializeOwned>(spec: &mut Value, required: &Value) {
+/// Replaces each unparsable rule with one that has the same action and an unknown peer. `required` has the additional
+/// keys that `Spec` needs in order to parse.
+fn close_cluster_rules<Spec: DeserializeOwned>(spec: &mut Value, required: &Value) {
     for (key, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten() {
             let common =
@@ -86,8 +91,8 @@ fn close_clusters<Spec: DeserializeOwned>(spec: &mut Value, required: &Value) {
     }
 }
 
-/// Has such rules say something that nobody here judges.
-fn close_istios(spec: &mut Value) {
+/// Moves each invalid Istio rule under an unknown key, so that it counts as a condition that Tartan cannot evaluate.
+fn close_istio_rules(spec: &mut Value) {
     for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
         let read: Result<AuthorizationRule, _> = erased::read(&*rule);
         if !read.is_ok_and(|rule| rule.mistake().is_none()) {
@@ -103,7 +108,7 @@ mod tests {
     use crate::cluster_policy::ClusterPeer;
 
     #[test]
-    fn rules_of_calico_that_are_not_understood_allow_nothing() {
+    fn unparsable_calico_rules_allow_nothing() {
         let rule = |action: &str| json!({"action": action, "source": {"fromTheFuture": 1}});
         let rules = json!([rule("Allow"), rule("Pass"), rule("Log"), {"action": "Allow"}, rule("Deny")]);
         let policy = |spec: Value| {
@@ -124,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_the_cluster_that_are_not_understood_are_about_nobody_known() {
+    fn unparsable_cluster_policy_rules_get_an_unknown_peer() {
         let rules = json!([
             {"action": "Pass", "from": [{"services": {"name": "web"}}]},
             {"action": "Accept", "from": [{"namespaces": {}}]},
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_istio_that_are_not_understood_stay_as_such() {
+    fn invalid_istio_rules_are_kept_under_an_unknown_key() {
         let blocks = json!({"source": {"ipBlocks": ["web"]}});
         let rules = json!([{"from": [blocks]}, {"to": [{"operation": {}}]}, {"to": null}]);
         let object = json!({"metadata": {"name": "p"}, "spec": {"action": "DENY", "rules": rules}});

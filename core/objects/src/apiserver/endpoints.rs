@@ -1,4 +1,4 @@
-//! NodeEndpoints: the interfaces of all pods of a node in one object, so that a cluster of thousands of nodes has few of them.
+//! NodeEndpoints: all pod interfaces of a node in one object, which keeps the number of objects low in large clusters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,46 +11,41 @@ use crate::endpoint::{MAX_PORTS, PublishedEndpoint};
 use crate::label::Labels;
 use crate::network::ApiVersion;
 
-/// How many bytes of a pod's labels are published, keys and values together. Etcd keeps no object over 1.5 MB, and 250 pods with
-/// as many labels as the API takes would have 24.
+/// Maximum total size in bytes of the label keys and values that are published for a pod. etcd rejects objects over 1.5
+/// MB, and 250 pods with the most labels that the API allows would need 24 MB.
 pub const MAX_LABEL_BYTES: usize = 4096;
 
 /// The pods' interfaces on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeEndpoints {
-    /// Always `tartan.dev/v1alpha1`.
     pub api_version: ApiVersion,
-    /// Always `NodeEndpoints`.
     pub kind: NodeEndpointsKind,
-    /// Its name, which is that of the Node, and its owner.
+    /// The object has the Node's name, and is owned by the Node.
     pub metadata: KubeMeta,
-    /// The interfaces.
     #[serde(default)]
     pub endpoints: Vec<EndpointEntry>,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeEndpointsKind {
-    /// The pods' interfaces on a node.
     NodeEndpoints,
 }
 
 /// A pod's interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointEntry {
-    /// The container, as the runtime calls it.
+    /// The container ID from the runtime.
     pub container: ContainerId,
-    /// The interface's name inside it.
+    /// The interface's name inside the container.
     pub interface: IfName,
-    /// The pod, by all that policies ask for.
+    /// The pod's attributes that policies can match.
     #[serde(flatten)]
     pub endpoint: PublishedEndpoint,
 }
 
 impl NodeEndpoints {
-    /// The object of a node with these interfaces. Of a pod with very many labels or ports the first ones are published.
+    /// Returns the NodeEndpoints for a Node. A pod's labels and ports are truncated if they exceed the limits.
     pub fn new(
         node: &KubeMeta,
         id: NodeId,
@@ -64,7 +59,7 @@ impl NodeEndpoints {
         }
     }
 
-    /// The interfaces by the names that runtimes have for them.
+    /// Returns the endpoints, keyed by container ID and interface name.
     pub fn published(self) -> BTreeMap<AttachmentKey, PublishedEndpoint> {
         let published = |entry: EndpointEntry| {
             let EndpointEntry { container, interface, endpoint } = entry;
@@ -83,7 +78,7 @@ fn entry(key: &AttachmentKey, published: &PublishedEndpoint) -> EndpointEntry {
     EndpointEntry { container: key.container.clone(), interface: key.interface.clone(), endpoint }
 }
 
-/// The first labels, as far as they have few enough bytes.
+/// Returns as many of the first labels as fit in [`MAX_LABEL_BYTES`].
 fn shortened(labels: &Arc<Labels>) -> Arc<Labels> {
     let sizes = labels.iter().scan(0, |sum, (key, value)| {
         *sum += key.as_str().len() + value.as_str().len();
@@ -124,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_published_comes_back_as_it_was() {
+    fn published_endpoints_round_trip() {
         let key = AttachmentKey { container: "c1".parse().unwrap(), interface: "eth0".parse().unwrap() };
         let endpoints = BTreeMap::from([(key, published(1))]);
         let node = KubeMeta { name: "n1".into(), uid: "u1".into(), ..KubeMeta::default() };
@@ -157,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_published_is_limited() {
+    fn published_ports_and_addresses_are_limited() {
         let key = AttachmentKey { container: "c1".parse().unwrap(), interface: "eth0".parse().unwrap() };
         let mut endpoint = published(1);
         endpoint.ports = vec![endpoint.ports[0].clone(); MAX_PORTS + 1].into();
@@ -172,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_very_many_labels_leaves_room_for_others() {
-        // Each has 64 bytes.
+    fn published_labels_are_truncated_to_the_byte_limit() {
+        // Each label has 64 bytes.
         assert_eq!(shortened(&published(64).labels).len(), 64);
         assert_eq!(shortened(&published(256).labels).len(), 64);
     }

@@ -1,4 +1,4 @@
-//! What agents read of a Kubernetes Node: the object of their own node.
+//! The parts of a Kubernetes Node that agents read.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::calico::NodeBgp;
 use crate::erased;
 use crate::meta::nullable;
 
-/// The annotations by which Calico keeps a node's part in BGP, and what they are called in its objects.
+/// Calico's Node annotations for BGP settings, each with the matching key in Calico's own Node object.
 const BGP: [(&str, &str); 2] = [
     ("projectcalico.org/ASNumber", "asNumber"),
     ("projectcalico.org/RouteReflectorClusterID", "routeReflectorClusterID"),
@@ -21,25 +21,21 @@ const BGP: [(&str, &str); 2] = [
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KubeNode {
-    /// Its name, labels and annotations.
     pub metadata: KubeMeta,
-    /// What the cluster gives it.
     pub spec: KubeNodeSpec,
-    /// How it is.
     pub status: KubeStatus,
 }
 
-/// What the cluster gives a Node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KubeNodeSpec {
-    /// The ranges of its pods, at most one a family; none where the cluster gives nodes no ranges, or not yet.
+    /// The node's pod CIDRs, at most one per address family. Empty if the cluster has not assigned any.
     #[serde(rename = "podCIDRs", deserialize_with = "nullable")]
     pod_cidrs: Vec<String>,
 }
 
 impl KubeNode {
-    /// The ranges that the cluster gives its pods.
+    /// Returns the pod CIDRs that the cluster has assigned to the node.
     pub fn pod_cidrs(&self) -> Vec<Cidr> {
         self.spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect()
     }
@@ -51,12 +47,11 @@ impl KubeNode {
         Some(error.trim_start_matches(" message:").trim_end_matches(']'))
     }
 
-    /// Its labels.
     pub fn labels(&self) -> &BTreeMap<String, String> {
         &self.metadata.labels
     }
 
-    /// Its part in BGP; None if nobody has written it, or what is written is wrong.
+    /// Returns the node's BGP settings from its annotations, or `None` if they are absent or invalid.
     pub fn bgp(&self) -> Option<NodeBgp> {
         let written = BGP.iter().filter_map(|(annotation, key)| {
             let value = self.metadata.annotations.get(*annotation).filter(|value| !value.is_empty())?;
@@ -86,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_its_ranges_and_its_part_in_bgp() {
+    fn pod_cidrs_and_bgp_annotations_reach_the_node_state() {
         let written = node(json!({
             "projectcalico.org/ASNumber": "64600",
             "projectcalico.org/RouteReflectorClusterID": "244.0.0.1",

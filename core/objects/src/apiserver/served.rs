@@ -1,4 +1,4 @@
-//! Objects that people write, as an API server has them.
+//! Parses user-written objects in the form that the Kubernetes API server returns.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -12,13 +12,13 @@ use crate::network::{ClusterNetwork, Spec};
 use crate::object::{Object, ObjectKind, ObjectReader, reason};
 use crate::policy::NetworkPolicy;
 
-/// Reads an object of a kind.
+/// Parses an object of the given kind.
 ///
-/// An API server keeps more in an object than people write, and leaves out version and kind where a list says them. Of an object
-/// with more labels than are served the first count: whoever sets them could as well have left the others out.
+/// The API server adds fields of its own, and omits `apiVersion` and `kind` from the items of a list. Only the first
+/// [`MAX_LABELS`] labels are kept. This is safe, because whoever set the labels could also have omitted the others.
 ///
 /// # Errors
-/// When the object says what this release does not serve, in words.
+/// Fails with a message for the user if the object is invalid or uses a feature that this release does not support.
 pub fn read(kind: ObjectKind, value: Value) -> Result<Object, String> {
     let value = completed(kind, value)?;
     match kind {
@@ -40,10 +40,10 @@ impl ObjectReader for Served {
     }
 }
 
-/// Reads a Pod as policies need it, with the uid that container runtimes know it by.
+/// Parses the parts of a Pod that policies need, including the UID by which container runtimes identify it.
 ///
 /// # Errors
-/// When the object is no Pod, in words.
+/// Fails with a message for the user if the object is not a valid Pod.
 pub fn read_pod(value: Value) -> Result<(PodName, PodObject), String> {
     let part = |path: &str| value.pointer(path).and_then(Value::as_str).unwrap_or_default();
     let name = format!("{}/{}", part("/metadata/namespace"), part("/metadata/name"));
@@ -52,7 +52,7 @@ pub fn read_pod(value: Value) -> Result<(PodName, PodObject), String> {
     Ok((name, pod.map_err(|error| error.to_string())?))
 }
 
-/// Adds what lists leave out, and drops labels beyond those that are served.
+/// Adds `apiVersion` and `kind`, which list items lack, and drops labels beyond [`MAX_LABELS`].
 fn completed(kind: ObjectKind, mut value: Value) -> Result<Value, String> {
     let Some(object) = value.as_object_mut() else { return Err("expected a JSON object".into()) };
     object.insert("apiVersion".into(), kind.api_version().into());
@@ -63,8 +63,8 @@ fn completed(kind: ObjectKind, mut value: Value) -> Result<Value, String> {
     Ok(value)
 }
 
-/// Returns what stands in for a NetworkPolicy that is not understood: the pods that it selects are isolated, and nothing is
-/// allowed. If not even these can be told, they are all pods of its namespace.
+/// Returns a fail-closed replacement for a NetworkPolicy that cannot be parsed: it isolates the selected pods and
+/// allows nothing. If the pod selector cannot be parsed either, it selects all pods in the namespace.
 pub fn closed_policy(value: &Value) -> Option<NetworkPolicy> {
     let part = |path: &str| value.pointer(path).cloned();
     let metadata = json!({"name": part("/metadata/name")?, "namespace": part("/metadata/namespace")?});
@@ -89,7 +89,8 @@ fn shorten(labels: &mut Value) {
     }
 }
 
-/// Reads a ClusterNetwork, and fills in what `tartan apply` would: here nothing else does.
+/// Parses a ClusterNetwork and fills in the values that `tartan apply` would, because nothing else does so in
+/// Kubernetes.
 fn network(mut value: Value) -> Result<ClusterNetwork, String> {
     let name = value.pointer("/metadata/name").cloned();
     if let Some(object) = value.as_object_mut() {
@@ -121,22 +122,22 @@ mod tests {
     use crate::network::EgressToNode;
     use crate::policy::Direction;
 
-    /// As a server adds it to every object.
+    /// Returns metadata with the fields that an API server adds to every object.
     fn metadata(name: &str) -> Value {
         json!({"name": name, "namespace": "shop", "uid": "u", "resourceVersion": "7", "generation": 1,
             "creationTimestamp": "2026-01-01T00:00:00Z", "managedFields": [{"manager": "kubectl"}]})
     }
 
     #[test]
-    fn objects_are_read_with_what_servers_add_and_without_what_lists_leave_out() {
+    fn objects_parse_with_server_metadata_and_without_a_kind() {
         let spec = json!({"preset": "canal"});
         let status = json!({"conditions": []});
         let network = json!({"metadata": metadata("default"), "spec": spec, "status": status});
         let Ok(Object::ClusterNetwork(network)) = read(ObjectKind::ClusterNetwork, network) else { panic!() };
-        assert_eq!(network.spec.egress_to_node, Some(EgressToNode::Policy), "as `tartan apply` has it");
+        assert_eq!(network.spec.egress_to_node, Some(EgressToNode::Policy), "as `tartan apply` sets it");
         let account = read(ObjectKind::ServiceAccount, json!({"metadata": metadata("web")}));
         assert_eq!(account.unwrap().name(), "shop/web");
-        // As metadata only.
+        // A Namespace from a metadata-only watch.
         let annotations = json!({"cni.projectcalico.org/ipv4pools": "[\"rack-1\"]", "owner": "a"});
         let shop = json!({"name": "shop", "annotations": annotations});
         let namespace = json!({"kind": "PartialObjectMetadata", "metadata": shop});
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_too_many_labels_is_read_all_the_same() {
+    fn excess_pod_labels_are_dropped() {
         let labels: Map<String, Value> = (0..300).map(|at| (format!("l{at}"), json!("x"))).collect();
         let pod = json!({"metadata": {"name": "web", "namespace": "shop", "labels": labels}});
         let (name, pod) = read_pod(pod).unwrap();
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_that_is_not_understood_allows_nothing() {
+    fn an_unparsable_policy_allows_nothing() {
         let selector = json!({"matchLabels": {"app": "web"}});
         let spec =
             json!({"podSelector": selector, "policyTypes": ["Ingress"], "ingress": [{"fromTheFuture": 1}]});
@@ -173,6 +174,6 @@ mod tests {
         let spec = json!({"podSelector": {"matchFuture": 1}, "policyTypes": ["Sideways"]});
         let closed = closed_policy(&json!({"metadata": metadata("web"), "spec": spec})).unwrap();
         assert_eq!(closed.spec.policy_types, [Direction::Ingress, Direction::Egress]);
-        assert!(closed.spec.pod_selector.match_labels.is_empty(), "it is about all pods");
+        assert!(closed.spec.pod_selector.match_labels.is_empty(), "the replacement selects all pods");
     }
 }

@@ -1,4 +1,4 @@
-//! NodeState: what a node publishes of itself, and how it is.
+//! NodeState: the information and status that a node publishes about itself.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -9,52 +9,48 @@ use crate::calico::{CalicoNode, NodeBgp};
 use crate::erased;
 use crate::network::ApiVersion;
 
-/// The annotation with the node's health. The API server would reject a new field until the CRD is upgraded, which Helm does not do.
-/// After a downgrade, the annotation is left over from the later release.
+/// The annotation with the node's health. It is not a field, because the API server would reject a new field until the
+/// CRD is upgraded, and Helm does not upgrade CRDs. After a downgrade, a stale annotation from the later release
+/// remains.
 const HEALTH: &str = "tartan.dev/health";
-/// The annotation with the node's address loans. Like the health, it needs no change of the CRD, which Helm does not upgrade.
+/// The annotation with the node's address loans. Like [`HEALTH`], it is an annotation because Helm does not upgrade
+/// CRDs.
 const LOANS: &str = "tartan.dev/address-loans";
 
-/// What a node publishes of itself.
+/// The object in which a node publishes information about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeState {
-    /// Always `tartan.dev/v1alpha1`.
     pub api_version: ApiVersion,
-    /// Always `NodeState`.
     pub kind: NodeStateKind,
-    /// Its name, which is that of the Node, and its owner.
+    /// The object has the Node's name, and is owned by the Node.
     pub metadata: KubeMeta,
-    /// What the other nodes go by.
     pub spec: NodeStateSpec,
-    /// What people look at.
+    /// Status conditions, which only inform users.
     #[serde(default, skip_serializing)]
     pub status: KubeStatus,
 }
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeStateKind {
-    /// What a node publishes of itself.
     NodeState,
 }
 
-/// What the other nodes go by.
+/// The information about a node that other nodes act on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStateSpec {
-    /// The node.
     pub node: Node,
-    /// Those of the ranges which the cluster gives its pods that its pods have addresses from, in the network `default`.
+    /// The Node's pod CIDRs from which its pods in the network `default` get addresses.
     #[serde(rename = "podCIDRs", default, skip_serializing_if = "Vec::is_empty")]
     pub pod_cidrs: Vec<Cidr>,
-    /// Its part in BGP, as annotations of its Node say it.
+    /// The node's BGP settings, from the annotations of its Node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bgp: Option<NodeBgp>,
 }
 
 impl NodeState {
-    /// The object of a node that publishes this.
+    /// Returns the NodeState for a Node. The health and the address loans move from `spec` into annotations.
     pub fn new(node: &KubeMeta, mut spec: NodeStateSpec) -> NodeState {
         let mut metadata = KubeMeta::owned_by(node, node.name.clone()).about(spec.node.id);
         let health = spec.node.health.take().and_then(|health| serde_json::to_string(&health).ok());
@@ -83,7 +79,7 @@ impl NodeState {
         Node { health: health.map(HealthSummary::truncated).map(Box::new), loans, ..self.spec.node.clone() }
     }
 
-    /// What Calico would have in an object of its own about the node; None if there is nothing to say.
+    /// Returns the equivalent Calico Node object, or `None` if the node has no BGP settings.
     pub fn calico_node(&self) -> Option<CalicoNode> {
         let bgp = self.spec.bgp.as_ref()?;
         let metadata = json!({"name": self.spec.node.name});

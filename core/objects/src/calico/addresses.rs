@@ -1,23 +1,23 @@
-//! The annotations by which Calico gives a pod, or all pods of a namespace, certain addresses.
+//! Calico's annotations that choose the pools or addresses for a pod, or for all pods in a namespace.
 
 use tartan_model::Family;
 
 use crate::meta::Annotations;
 
-/// What the annotations of a Pod or a Namespace say about addresses.
+/// The parsed address annotations of a Pod or Namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AddressAnnotations {
-    /// The pools that IPv4 addresses are from, by name or range; any unless given.
+    /// The pools to take IPv4 addresses from, by name or CIDR. `None` allows any pool.
     pub ipv4_pools: Option<Vec<String>>,
-    /// The pools that IPv6 addresses are from, by name or range; any unless given.
+    /// The pools to take IPv6 addresses from, by name or CIDR. `None` allows any pool.
     pub ipv6_pools: Option<Vec<String>>,
-    /// The pod's addresses. Those of a namespace mean nothing.
+    /// The fixed addresses that the pod requests. Ignored on a Namespace.
     pub addresses: Vec<String>,
 }
 
 impl AddressAnnotations {
-    /// Reads them from all annotations; None if there are none. As in Calico an empty one counts as absent: templates leave
-    /// them behind.
+    /// Parses the address annotations, or returns `None` if there are none. As in Calico, an empty annotation counts as
+    /// absent, because templates often produce empty values.
     pub(crate) fn of(all: &Annotations) -> Option<Box<AddressAnnotations>> {
         let written = |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(list);
         let read = AddressAnnotations {
@@ -28,7 +28,7 @@ impl AddressAnnotations {
         (read != AddressAnnotations::default()).then(|| Box::new(read))
     }
 
-    /// The pools that addresses of a family are from; any if None.
+    /// Returns the allowed pools for an address family, or `None` if any pool is allowed.
     pub fn pools(&self, family: Family) -> Option<&[String]> {
         match family {
             Family::Ipv4 => self.ipv4_pools.as_deref(),
@@ -37,7 +37,8 @@ impl AddressAnnotations {
     }
 }
 
-/// Reads a list in JSON. Any other text is its only entry: a pod must not get just any address because of a mistake.
+/// Parses a JSON list of strings. Any other text becomes a list with that single entry, so that a typo does not give
+/// the pod an address from an arbitrary pool.
 fn list(text: &str) -> Vec<String> {
     serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()])
 }
@@ -54,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_annotation_says_nothing() {
+    fn an_empty_annotation_counts_as_absent() {
         let [ipv4_pools, ip_addrs] = [(); 2].map(|()| Some(String::new()));
         let empty = Annotations { ipv4_pools, ip_addrs, ..Annotations::default() };
         assert_eq!(AddressAnnotations::of(&empty), None);

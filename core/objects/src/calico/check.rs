@@ -1,5 +1,5 @@
-//! Checks Calico's objects beyond their syntax, with line and column: keys that do not go together, and keys that Tartan does
-//! not serve.
+//! Validates objects beyond their syntax: finds conflicting keys and keys that Tartan does not support, and reports
+//! their line and column.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use serde_saphyr::Spanned;
 use super::{BgpConfiguration, BgpPeer, IpPool};
 use crate::object::{ObjectKind, PolicyObjectKind, from_yaml};
 
-/// A key below `spec` that Tartan does not serve as Calico does.
+/// A key in `spec` that Tartan does not support, or implements differently from Calico.
 #[derive(Debug)]
 pub(crate) struct Unserved {
     pub(crate) key: &'static str,
-    /// The values with which nothing is missing, as JSON.
+    /// The values, as JSON, with which Tartan behaves like Calico.
     pub(crate) usual: &'static [&'static str],
     pub(crate) treatment: Treatment,
-    /// What Tartan does, or what to do instead.
+    /// A description of Tartan's behavior, or of what the user should do instead.
     pub(crate) advice: &'static str,
 }
 
@@ -27,14 +27,14 @@ impl Unserved {
     }
 }
 
-/// What Tartan does about a key that it does not serve as Calico does.
+/// How Tartan handles a key that it does not implement as Calico does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Treatment {
-    /// It refuses the object: the network would differ from what the object says.
+    /// Tartan rejects the object, because the network would not behave as the object specifies.
     Refused,
-    /// It ignores the key.
+    /// Tartan ignores the key.
     Ignored,
-    /// It does something similar.
+    /// Tartan substitutes a similar feature.
     Replaced,
 }
 
@@ -48,32 +48,31 @@ impl Treatment {
     }
 }
 
-/// Something to say about a place in a text.
+/// An error or warning, with its position in the input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remark {
     /// The line, counted from 1.
     pub line: u64,
     /// The column, counted from 1.
     pub column: u64,
-    /// What is to be said.
     pub message: String,
 }
 
-/// The key that a mistake is reported at, and the reason; None if there is none.
+/// A validation error: the key at which to report it, and the message. `None` if the object is valid.
 pub(crate) type Mistake = Option<(&'static str, String)>;
 
-/// An object that is checked beyond its syntax.
+/// Validation of an object beyond its syntax.
 pub(crate) trait Checked {
-    /// The keys that are not served.
+    /// The keys that Tartan does not support, or implements differently from Calico.
     const UNSERVED: &'static [Unserved] = &[];
 
-    /// Returns the first mistake that no single value shows.
+    /// Returns the first validation error that parsing the individual values cannot detect.
     fn mistake(&self) -> Mistake {
         None
     }
 
-    /// Returns a mistake that is rejected only in files. An object in a store stays in force with it, because an earlier release
-    /// accepted it, or because an API server has dropped the keys that its definition lacks.
+    /// Returns an error that applies only to objects in files. A stored object stays in force despite this error,
+    /// because an earlier release accepted it, or because the API server dropped keys that are not in its CRD.
     fn not_in_files(&self) -> Mistake {
         None
     }
@@ -82,15 +81,15 @@ pub(crate) trait Checked {
 type Keys = BTreeMap<String, Spanned<Value>>;
 
 #[derive(Default, Deserialize)]
-struct Places {
+struct KeyPositions {
     #[serde(default)]
     metadata: Option<Keys>,
     #[serde(default)]
     spec: Option<Keys>,
 }
 
-impl Places {
-    fn read(text: &str) -> Places {
+impl KeyPositions {
+    fn read(text: &str) -> KeyPositions {
         from_yaml(text).unwrap_or_default()
     }
 
@@ -104,7 +103,8 @@ impl Places {
         Remark { line, column, message }
     }
 
-    /// The keys of this table that are written with a value that would need them.
+    /// Returns a message for each key in `table` that is set to an unsupported value. `is_refused` chooses between keys
+    /// that cause an error and keys that cause a warning.
     fn unserved(&self, table: &'static [Unserved], is_refused: bool) -> impl Iterator<Item = Remark> {
         let is_needed = move |key: &&Unserved| self.value(key.key).is_some_and(|it| key.differs(&it.value));
         let keys = table.iter().filter(move |key| (key.treatment == Treatment::Refused) == is_refused);
@@ -113,35 +113,35 @@ impl Places {
     }
 }
 
-/// Returns why an object that was read from this text cannot be taken.
+/// Returns the reason to reject an object, if any. `text` is the input that the object was parsed from.
 pub(crate) fn refusal<T: Checked>(object: &T, text: &str) -> Option<Remark> {
     let mistake = object.mistake();
-    // Network sets are long, and most objects are right.
+    // Avoid parsing the text again: network sets can be large, and most objects are valid.
     if mistake.is_none() && T::UNSERVED.is_empty() {
         return None;
     }
-    let places = Places::read(text);
-    let mistake = mistake.map(|(key, reason)| places.remark(key, reason));
-    mistake.or_else(|| places.unserved(T::UNSERVED, true).next())
+    let positions = KeyPositions::read(text);
+    let mistake = mistake.map(|(key, reason)| positions.remark(key, reason));
+    mistake.or_else(|| positions.unserved(T::UNSERVED, true).next())
 }
 
-/// Returns why an object that a person has written cannot be taken.
+/// Like [`refusal`], but also applies the stricter checks for objects in files.
 pub(crate) fn refusal_in_file<T: Checked>(object: &T, text: &str) -> Option<Remark> {
-    let in_file = || object.not_in_files().map(|(key, reason)| Places::read(text).remark(key, reason));
+    let in_file = || object.not_in_files().map(|(key, reason)| KeyPositions::read(text).remark(key, reason));
     refusal(object, text).or_else(in_file)
 }
 
-/// Returns what has no effect, or another one than in Calico, in the text of an object of this kind.
+/// Returns warnings about the keys in an object's text that have no effect, or work differently than in Calico.
 pub fn warnings(kind: ObjectKind, text: &str) -> Vec<Remark> {
     match kind {
         ObjectKind::Policy(PolicyObjectKind::KubeControllersConfiguration) => templates(text),
         ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) => felix_settings(text),
         _ if unserved_keys(kind).is_empty() => Vec::new(),
-        _ => Places::read(text).unserved(unserved_keys(kind), false).collect(),
+        _ => KeyPositions::read(text).unserved(unserved_keys(kind), false).collect(),
     }
 }
 
-/// Returns what Tartan does about a key below `spec`, with advice. Returns `None` if nothing differs from Calico.
+/// Returns how Tartan handles a key in `spec`, with advice for the user. Returns `None` if Tartan behaves like Calico.
 pub fn difference(kind: ObjectKind, key: &str, value: &Value) -> Option<(Treatment, &'static str)> {
     if kind == ObjectKind::Policy(PolicyObjectKind::FelixConfiguration) {
         return super::felix_settings::advice(key, value).map(|advice| (Treatment::Ignored, advice));
@@ -160,30 +160,30 @@ fn unserved_keys(kind: ObjectKind) -> &'static [Unserved] {
     }
 }
 
-/// A remark on each setting of Felix that differs from Calico's default and has no effect.
+/// Returns a warning for each FelixConfiguration setting that differs from Calico's default and has no effect.
 fn felix_settings(text: &str) -> Vec<Remark> {
-    let places = Places::read(text);
+    let positions = KeyPositions::read(text);
     let remark = |(key, value): (&String, &Spanned<Value>)| {
         let advice = super::felix_settings::advice(key, &value.value)?;
-        Some(places.remark(key, format!("{} has no effect: {advice}", key.escape_debug())))
+        Some(positions.remark(key, format!("{} has no effect: {advice}", key.escape_debug())))
     };
     let name =
-        places.metadata.as_ref().and_then(|keys| keys.get("name")?.value.as_str()).unwrap_or("default");
+        positions.metadata.as_ref().and_then(|keys| keys.get("name")?.value.as_str()).unwrap_or("default");
     let is_unread = name != "default" && !name.starts_with("node.");
     let unread = is_unread
-        .then(|| places.remark("name", "this object has no effect: name it default or node.NAME".into()));
-    let mut remarks: Vec<Remark> = places.spec.iter().flatten().filter_map(remark).chain(unread).collect();
+        .then(|| positions.remark("name", "this object has no effect: name it default or node.NAME".into()));
+    let mut remarks: Vec<Remark> = positions.spec.iter().flatten().filter_map(remark).chain(unread).collect();
     remarks.sort_by_key(|remark| (remark.line, remark.column));
     remarks
 }
 
-/// A remark on templates of host endpoints.
+/// Returns a warning if a KubeControllersConfiguration has host endpoint templates, which have no effect.
 fn templates(text: &str) -> Vec<Remark> {
     const TEMPLATES: &str = "/node/hostEndpoint/templates";
-    let places = Places::read(text);
-    let templates = places.value("controllers").and_then(|it| it.value.pointer(TEMPLATES)?.as_array());
+    let positions = KeyPositions::read(text);
+    let templates = positions.value("controllers").and_then(|it| it.value.pointer(TEMPLATES)?.as_array());
     let has_some = templates.is_some_and(|templates| !templates.is_empty());
     let message = "templates has no effect: each node gets one host endpoint for all its interfaces; create \
      additional HostEndpoints manually";
-    has_some.then(|| places.remark("controllers", message.into())).into_iter().collect()
+    has_some.then(|| positions.remark("controllers", message.into())).into_iter().collect()
 }

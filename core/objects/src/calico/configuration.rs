@@ -1,4 +1,4 @@
-//! BGPConfiguration: how all nodes speak BGP, or what one node announces.
+//! BGPConfiguration: the cluster-wide BGP settings, or the advertisement settings of one node.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::Cidr;
@@ -10,66 +10,63 @@ use crate::meta::nullable;
 use crate::secret::PasswordSource;
 use crate::written::{Ignored, unless_empty};
 
-/// The name of the one that holds for all nodes.
+/// The name of the configuration object that applies to all nodes.
 pub const GLOBAL: &str = "default";
-/// What the name of one for a single node begins with; the node's name follows.
+/// The name prefix of a per-node configuration. The node's name follows it.
 pub const OF_NODE: &str = "node.";
 
-/// A BGPConfiguration.
 pub type BgpConfiguration = Resource<BgpConfigurationKind, BgpConfigurationSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BgpConfigurationKind {
-    /// How nodes speak BGP.
     #[serde(rename = "BGPConfiguration")]
     BgpConfiguration,
 }
 
-/// How nodes speak BGP.
+/// The `spec` of a BGPConfiguration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct BgpConfigurationSpec {
-    /// Whether every node speaks with every other; it does unless given.
+    /// Whether every node peers with every other node (a full mesh). Default: true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_to_node_mesh_enabled: Option<bool>,
-    /// The AS number of nodes that have none of their own.
+    /// The default AS number, for nodes that do not set their own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub as_number: Option<AsNumber>,
-    /// The ranges of Services' cluster addresses, to be announced.
+    /// The ranges of Services' cluster IPs to advertise.
     #[serde(
         rename = "serviceClusterIPs",
         deserialize_with = "nullable",
         skip_serializing_if = "Vec::is_empty"
     )]
     pub service_cluster_ips: Vec<ServiceRange>,
-    /// The ranges of Services' external addresses, to be announced.
+    /// The ranges of Services' external IPs to advertise.
     #[serde(
         rename = "serviceExternalIPs",
         deserialize_with = "nullable",
         skip_serializing_if = "Vec::is_empty"
     )]
     pub service_external_ips: Vec<ServiceRange>,
-    /// The ranges of load balancers' addresses, to be announced.
+    /// The ranges of LoadBalancer addresses to advertise.
     #[serde(
         rename = "serviceLoadBalancerIPs",
         deserialize_with = "nullable",
         skip_serializing_if = "Vec::is_empty"
     )]
     pub service_load_balancer_ips: Vec<ServiceRange>,
-    /// `Disabled` makes nodes announce each load balancer's address instead of these ranges.
+    /// `Disabled` makes nodes advertise each LoadBalancer address instead of the ranges in `serviceLoadBalancerIPs`.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Aggregation::is_enabled")]
     pub service_load_balancer_aggregation: Aggregation,
-    /// Names for communities.
+    /// Named BGP communities, which `prefix_advertisements` can refer to.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub communities: Vec<NamedCommunity>,
-    /// The communities that prefixes are announced with.
+    /// The communities to attach to advertised prefixes.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub prefix_advertisements: Vec<PrefixAdvertisement>,
-    /// The password of sessions between nodes.
+    /// The password for BGP sessions between nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_mesh_password: Option<PasswordSource>,
-    /// How long nodes keep the routes of one whose agent restarts.
+    /// How long nodes keep another node's routes while its agent restarts.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub node_mesh_max_restart_time: Option<RestartTime>,
     #[serde(skip_serializing)]
@@ -92,7 +89,7 @@ pub struct BgpConfigurationSpec {
     ipv6_normal_route_priority: Ignored,
 }
 
-/// A range that Services have addresses from.
+/// A range of Service addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceRange {
@@ -101,38 +98,33 @@ pub struct ServiceRange {
     pub cidr: Cidr,
 }
 
-/// Whether nodes announce the ranges of load balancers' addresses as a whole.
+/// Whether nodes advertise LoadBalancer addresses as whole ranges or individually.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Aggregation {
-    /// They announce the ranges.
+    /// Nodes advertise the configured ranges.
     #[default]
     Enabled,
-    /// They announce a host route for each Service.
+    /// Nodes advertise a host route for each Service.
     Disabled,
 }
 
 impl Aggregation {
-    /// Returns true for `Enabled`.
     pub fn is_enabled(&self) -> bool {
         *self == Aggregation::Enabled
     }
 }
 
-/// A name for a community.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamedCommunity {
-    /// The name.
     pub name: String,
-    /// The community.
     pub value: CommunityValue,
 }
 
-/// The communities that a prefix and its parts are announced with.
+/// The communities to attach to advertised routes that lie within a prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PrefixAdvertisement {
-    /// The prefix.
     #[serde(deserialize_with = "one_net")]
     pub cidr: Cidr,
     /// The communities, by name or value.
@@ -141,13 +133,13 @@ pub struct PrefixAdvertisement {
 }
 
 impl BgpConfigurationSpec {
-    /// Returns every range of Services.
+    /// Returns all configured Service ranges: cluster IPs, external IPs and LoadBalancer addresses.
     pub fn service_ranges(&self) -> impl Iterator<Item = Cidr> {
         let ranges = [&self.service_cluster_ips, &self.service_external_ips, &self.service_load_balancer_ips];
         ranges.into_iter().flatten().map(|range| range.cidr)
     }
 
-    /// Returns the communities that a prefix is announced with.
+    /// Returns the communities to attach when `prefix` is advertised.
     pub fn communities_of(&self, prefix: &Cidr) -> impl Iterator<Item = CommunityValue> {
         let covering = self.prefix_advertisements.iter().filter(move |of| of.cidr.covers(prefix));
         covering.flat_map(|of| &of.communities).filter_map(move |community| self.community(community))
@@ -165,7 +157,7 @@ impl BgpConfigurationSpec {
         Some(format!("{wrong:?} is neither a community nor the name of one in spec.communities"))
     }
 
-    /// The first key that only the configuration of all nodes may have.
+    /// Returns the first key that is set and is only valid in the cluster-wide configuration.
     fn global_key(&self) -> Option<&'static str> {
         let keys = [
             ("asNumber", self.as_number.is_some()),

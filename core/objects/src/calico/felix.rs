@@ -13,19 +13,17 @@ const ON_REQUEST: &str = "RequestedServicesOnly";
 kind!(FelixConfigurationKind { FelixConfiguration });
 kind!(KubeControllersConfigurationKind { KubeControllersConfiguration });
 
-/// A FelixConfiguration.
 pub type FelixConfiguration = Resource<FelixConfigurationKind, FelixSpec>;
-/// A KubeControllersConfiguration.
 pub type KubeControllersConfiguration = Resource<KubeControllersConfigurationKind, KubeControllersSpec>;
 
-/// The settings of Felix that take effect. Other keys are ignored.
+/// The FelixConfiguration settings that Tartan supports. Other keys are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FelixSpec {
-    /// Those that others may call; Calico's unless given.
+    /// The failsafe ports for connections to nodes. Default: Calico's list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failsafe_inbound_host_ports: Option<Vec<FailsafePort>>,
-    /// Those that nodes may call; Calico's unless given.
+    /// The failsafe ports for connections that nodes open. Default: Calico's list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failsafe_outbound_host_ports: Option<Vec<FailsafePort>>,
     /// `Disabled` makes nodes forward packets to unused addresses in the Service ranges that they announce.
@@ -34,35 +32,35 @@ pub struct FelixSpec {
 }
 
 impl FelixSpec {
-    /// Returns whether packets to unused Service addresses are dropped, or `None` if the object does not say.
+    /// Returns whether packets to unused Service addresses are dropped, or `None` if the setting is absent.
     pub fn prevents_service_loops(&self) -> Option<bool> {
         let value = self.service_loop_prevention.as_deref().filter(|value| !value.is_empty())?;
         Some(!value.eq_ignore_ascii_case("Disabled"))
     }
 }
 
-/// A port that no policy closes.
+/// A node port that stays open regardless of policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FailsafePort {
-    /// The protocol; TCP unless given.
+    /// Defaults to TCP.
     #[serde(default = "tcp", serialize_with = "word", deserialize_with = "protocol")]
     pub protocol: ProtocolNumber,
-    /// The port.
     pub port: u16,
-    /// Only for these addresses at the other end.
+    /// Restricts the exemption to remote addresses in this range.
     #[serde(default, deserialize_with = "net", skip_serializing_if = "Option::is_none")]
     pub net: Option<Cidr>,
 }
 
-/// The settings of Calico's controllers that take effect. Other keys are ignored.
+/// The KubeControllersConfiguration settings that Tartan supports. Other keys are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Value", into = "Value")]
 pub struct KubeControllersSpec {
-    /// `controllers.node.hostEndpoint.autoCreate`, unless `createDefaultHostEndpoint` beside it is off.
+    /// True if `autoCreate` is enabled and `createDefaultHostEndpoint` is not disabled, both under
+    /// `controllers.node.hostEndpoint`.
     pub creates_host_endpoints: bool,
-    /// `controllers.loadBalancer.assignIPs` is `RequestedServicesOnly`: a Service gets a LoadBalancer address only if it has
-    /// Calico's class or one of its annotations.
+    /// True if `controllers.loadBalancer.assignIPs` is `RequestedServicesOnly`. A Service then gets a LoadBalancer
+    /// address only if it has Calico's `loadBalancerClass` or one of Calico's annotations.
     pub assigns_only_on_request: bool,
 }
 
@@ -80,12 +78,12 @@ fn protocol<'de, D: Deserializer<'de>>(from: D) -> Result<ProtocolNumber, D::Err
 
 impl From<Value> for KubeControllersSpec {
     fn from(written: Value) -> KubeControllersSpec {
-        let says = |key: &str, word: &str| {
+        let has_value = |key: &str, word: &str| {
             let value = written.pointer(&format!("/controllers/node/hostEndpoint/{key}"));
             value.and_then(Value::as_str) == Some(word)
         };
         let creates_host_endpoints =
-            says("autoCreate", "Enabled") && !says("createDefaultHostEndpoint", "Disabled");
+            has_value("autoCreate", "Enabled") && !has_value("createDefaultHostEndpoint", "Disabled");
         let assigns = written.pointer("/controllers/loadBalancer/assignIPs").and_then(Value::as_str);
         KubeControllersSpec { creates_host_endpoints, assigns_only_on_request: assigns == Some(ON_REQUEST) }
     }

@@ -2,10 +2,11 @@
 
 use serde_json::Value;
 
-/// The settings that take effect.
-const SERVED: [&str; 2] = ["failsafeInboundHostPorts", "failsafeOutboundHostPorts"];
+/// The failsafe port settings, which Tartan supports with any value.
+const SUPPORTED: [&str; 2] = ["failsafeInboundHostPorts", "failsafeOutboundHostPorts"];
 
-/// Calico's defaults, as JSON (Calico, "Felix configuration"), where Tartan behaves alike or the setting concerns only Felix itself.
+/// Calico's default values as JSON (Calico, "Felix configuration"). Only settings are listed for which Tartan behaves
+/// the same, or that affect only Felix itself.
 const DEFAULTS: [(&str, &str); 27] = [
     ("bpfConnectTimeLoadBalancing", "\"TCP\""),
     ("bpfExternalServiceMode", "\"Tunnel\""),
@@ -37,14 +38,14 @@ const DEFAULTS: [(&str, &str); 27] = [
     ("wireguardListeningPort", "51820"),
 ];
 
-/// Other values that describe what Tartan does.
+/// Non-default values that also match Tartan's behavior.
 const HONORED: [(&str, &str); 3] = [
     ("serviceLoopPrevention", "\"Disabled\""),
     ("defaultEndpointToHostAction", "\"Accept\""),
     ("defaultEndpointToHostAction", "\"Return\""),
 ];
 
-/// Replacements, by the prefix of a setting's name.
+/// Advice on what to use instead of an unsupported setting, by the prefix of the setting's name.
 const ADVICE: [(&str, &str); 15] = [
     ("failsafe", "did you mean failsafeInboundHostPorts or failsafeOutboundHostPorts?"),
     ("wireguard", "set `encryption: required` in the ClusterNetwork"),
@@ -75,17 +76,17 @@ fn is_listed(values: &[(&str, &str)], key: &str, value: &Value) -> bool {
     values.iter().any(|(name, text)| *name == key && value.to_string().eq_ignore_ascii_case(text))
 }
 
-/// Returns the replacement for a setting, or `None` if Tartan does what the value says.
+/// Returns advice for an unsupported setting, or `None` if Tartan already behaves as the value specifies.
 pub(super) fn advice(key: &str, value: &Value) -> Option<&'static str> {
-    // An empty list of failsafe ports closes them.
+    // Empty values count as unset, except for failsafe ports, where an empty list removes the default ports.
     let is_unset = value.is_null()
         || !key.starts_with("failsafe") && ["0", "\"\"", "[]"].contains(&value.to_string().as_str());
-    // Tartan lacks the features that these switches turn off, except VXLAN.
+    // Turning a feature off needs no warning, because Tartan lacks these features anyway. VXLAN is the exception.
     let is_switch = key.contains("Enabled")
         && !key.starts_with("vxlan")
         && !DEFAULTS.iter().any(|(name, _)| *name == key);
     let is_off = is_switch && (*value == false || value == "Disabled");
-    if SERVED.contains(&key)
+    if SUPPORTED.contains(&key)
         || is_unset
         || is_off
         || is_felix_default(key, value)

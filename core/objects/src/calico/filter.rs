@@ -1,4 +1,4 @@
-//! BGPFilter: which routes nodes take from peers and announce to them, and what is changed in them.
+//! BGPFilter: rules that accept, reject or modify the routes that nodes import from and export to BGP peers.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, Family};
@@ -8,68 +8,60 @@ use super::{AsNumber, CommunityValue, Resource};
 use crate::meta::nullable;
 use crate::written::unless_empty;
 
-/// The most operations of a rule.
+/// Maximum number of operations in a rule, and of AS numbers in `prependASPath`.
 const MAX_OPERATIONS: usize = 10;
-/// The highest priority: BGP carries it as the preference 2147483647 less the priority.
+/// Maximum value of `setPriority`. BGP carries a priority as the local preference 2147483647 minus the priority.
 const MAX_PRIORITY: u32 = 2_147_483_646;
 
-/// A BGPFilter.
 pub type BgpFilter = Resource<BgpFilterKind, BgpFilterSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BgpFilterKind {
-    /// Rules for routes.
     #[serde(rename = "BGPFilter")]
     BgpFilter,
 }
 
-/// Rules for each direction and family. The first that matches a route decides; a route that none matches is accepted.
+/// Filter rules for each direction and address family. The first matching rule decides, and a route that matches no
+/// rule is accepted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct BgpFilterSpec {
-    /// For IPv4 routes to peers.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub export_v4: Vec<FilterRule>,
-    /// For IPv4 routes from peers.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub import_v4: Vec<FilterRule>,
-    /// For IPv6 routes to peers.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub export_v6: Vec<FilterRule>,
-    /// For IPv6 routes from peers.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub import_v6: Vec<FilterRule>,
 }
 
-/// A rule. It matches routes that fit everything that it names.
+/// A filter rule. A route matches if it meets all conditions that are set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FilterRule {
-    /// The range that prefixes are compared with.
+    /// The range that a route's prefix is compared with.
     #[serde(default, deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub cidr: Option<Cidr>,
-    /// How they are compared.
+    /// How the route's prefix is compared with `cidr`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub match_operator: Option<MatchOperator>,
-    /// How long prefixes are.
+    /// Bounds on the route's prefix length.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix_length: Option<PrefixLength>,
-    /// Where routes come from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<RouteSource>,
-    /// Whether the peer is in the node's AS.
+    /// Restricts the rule to iBGP or eBGP peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_type: Option<PeerType>,
-    /// The community that routes have.
+    /// A community that the route must carry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub communities: Option<CommunityMatch>,
-    /// The ASes that the path begins with.
+    /// The AS numbers that the route's AS path must start with.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub as_path_prefix: Vec<AsNumber>,
-    /// What becomes of routes that match.
     pub action: FilterAction,
-    /// What is changed in routes that are accepted.
+    /// Changes to apply to accepted routes.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub operations: Vec<FilterOperation>,
     #[serde(default, deserialize_with = "unless_empty", skip_serializing)]
@@ -81,92 +73,82 @@ pub struct FilterRule {
 /// How a prefix is compared with a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MatchOperator {
-    /// It is the range.
     Equal,
-    /// It is not the range.
     NotEqual,
-    /// It is within the range.
+    /// The prefix lies within the range.
     In,
-    /// It is not within the range.
+    /// The prefix does not lie within the range.
     NotIn,
 }
 
-/// How long a prefix is, in bits.
+/// Inclusive bounds on a prefix length, in bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PrefixLength {
-    /// At least.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min: Option<u8>,
-    /// At most.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max: Option<u8>,
 }
 
-/// Where routes come from.
+/// The origin of the routes that a rule matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RouteSource {
-    /// The node has learned them.
+    /// Routes that the node has learned from BGP peers.
     RemotePeers,
 }
 
 /// Whether a peer is in the node's AS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerType {
-    /// It is in another.
     #[serde(rename = "eBGP")]
     External,
-    /// It is.
     #[serde(rename = "iBGP")]
     Internal,
 }
 
-/// Communities that a route has to have.
+/// The communities that a route must carry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommunityMatch {
-    /// One community.
+    /// Must contain exactly one community.
     pub values: Vec<CommunityValue>,
 }
 
-/// What becomes of a route.
+/// The action for a route that matches a filter rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FilterAction {
-    /// It is taken or announced.
+    /// The route is imported or exported.
     Accept,
-    /// It is not.
     Reject,
 }
 
-/// Something that is changed in a route.
+/// A change to an accepted route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub enum FilterOperation {
-    /// It gets another community.
     AddCommunity {
-        /// The community.
         value: CommunityValue,
     },
-    /// Its path gets more ASes at the beginning.
+    /// Prepends AS numbers to the route's AS path.
     #[serde(rename = "prependASPath")]
     PrependAsPath {
-        /// The ASes, the first one first.
+        /// The AS numbers, in the order in which they appear in the path.
         prefix: Vec<AsNumber>,
     },
-    /// It gets another priority; the lowest wins.
+    /// Sets the route's priority. The lowest value is preferred.
     SetPriority {
-        /// The priority.
         value: u32,
     },
 }
 
 impl BgpFilterSpec {
-    /// Returns the rules for routes from peers, each with the family of these routes.
+    /// Returns the import rules, each with its address family.
     pub fn import(&self) -> impl Iterator<Item = (Family, &FilterRule)> {
         of_both(&self.import_v4, &self.import_v6)
     }
 
-    /// Returns the rules for routes to peers, each with the family of these routes.
+    /// Returns the export rules, each with its address family.
     pub fn export(&self) -> impl Iterator<Item = (Family, &FilterRule)> {
         of_both(&self.export_v4, &self.export_v6)
     }

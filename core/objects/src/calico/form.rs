@@ -1,4 +1,4 @@
-//! The forms in which Calico's objects have protocols, ports, ranges and versions of IP.
+//! Parses and formats the protocols, ports, address ranges and IP versions in Calico's objects.
 
 use std::net::IpAddr;
 
@@ -11,10 +11,10 @@ use crate::label::shorten;
 use crate::policy::Ports;
 use crate::written::NumberOrText;
 
-/// The names of protocols; others go by their number.
+/// The protocols that have a name. All others are written as a number.
 const PROTOCOLS: [(&str, u8); 6] =
     [("TCP", 6), ("UDP", 17), ("SCTP", 132), ("ICMP", 1), ("ICMPv6", 58), ("UDPLite", 136)];
-/// The longest name of a port.
+/// Maximum length of a port name.
 const MAX_NAME: usize = 128;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ impl From<Port> for NumberOrText {
     }
 }
 
-/// A range, also written as a single address. Bits behind its prefix are dropped.
+/// A CIDR, which may also be written as a single address. Host bits are cleared.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
 struct Net(Cidr);
@@ -92,25 +92,25 @@ impl TryFrom<String> for Net {
     }
 }
 
-/// Reads ranges; `null` stands for none.
+/// Deserializes a list of CIDRs. `null` is an empty list.
 pub(crate) fn nets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Cidr>, D::Error> {
     let nets: Option<Vec<Net>> = Option::deserialize(from)?;
     Ok(nets.unwrap_or_default().into_iter().map(|Net(net)| net).collect())
 }
 
-/// Reads a range that must be given.
+/// Deserializes a required CIDR.
 pub(super) fn one_net<'de, D: Deserializer<'de>>(from: D) -> Result<Cidr, D::Error> {
     Net::deserialize(from).map(|Net(net)| net)
 }
 
-/// Reads a range; `null` and an empty text stand for none.
+/// Deserializes an optional CIDR. `null` and the empty string become `None`.
 pub(super) fn net<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Cidr>, D::Error> {
     let text: Option<String> = Option::deserialize(from)?;
     let net = text.filter(|text| !text.is_empty()).map(Net::try_from).transpose();
     Ok(net.map_err(D::Error::custom)?.map(|Net(net)| net))
 }
 
-/// Protocols by name or number.
+/// A serde module for a protocol, written as a name or a number.
 pub(super) mod protocol {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -131,7 +131,7 @@ pub(super) mod protocol {
     }
 }
 
-/// Ports by number, range or name.
+/// A serde module for a list of ports, each written as a number, a range or a name.
 pub(super) mod ports {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -147,7 +147,7 @@ pub(super) mod ports {
     }
 }
 
-/// The version of IP, 4 or 6.
+/// A serde module for an IP version, written as 4 or 6.
 pub(super) mod ip_version {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_may_be_addresses_or_have_bits_behind_their_prefix() {
+    fn ranges_accept_single_addresses_and_host_bits() {
         let read = |text: &str| Net::try_from(text.to_owned()).map(|Net(net)| net.to_string()).ok();
         let cases = ["10.1.2.3", "10.1.2.3/8", "fd00::1", "fd00::1/64", "0.0.0.0/0"].map(read);
         let expected = ["10.1.2.3/32", "10.0.0.0/8", "fd00::1/128", "fd00::/64", "0.0.0.0/0"];

@@ -1,4 +1,4 @@
-//! HostEndpoint: a link of a node, or all of them, that policies are about.
+//! HostEndpoint: one or all of a node's network interfaces, as an endpoint that policies can select.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -16,19 +16,17 @@ use crate::written::unless_empty;
 
 kind!(HostEndpointKind { HostEndpoint });
 
-/// A HostEndpoint.
 pub type HostEndpoint = Resource<HostEndpointKind, HostEndpointSpec>;
 
-/// Which links of which node.
+/// The node and interfaces that a HostEndpoint represents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct HostEndpointSpec {
-    /// The node.
     pub node: Name,
-    /// Its links. Without it, the link that has one of the expected addresses.
+    /// The interface name, or `*` for all. If unset, the endpoint is the interface that has one of `expected_ips`.
     #[serde(default, deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub interface_name: Option<HostInterface>,
-    /// The addresses by which selectors know it.
+    /// The addresses that a rule matches when its selector selects this endpoint.
     #[serde(
         rename = "expectedIPs",
         default,
@@ -36,21 +34,20 @@ pub struct HostEndpointSpec {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub expected_ips: Vec<IpAddr>,
-    /// The Profiles that are asked behind all policies, in this order.
+    /// The Profiles that are evaluated after all policies, in this order.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub profiles: Vec<Name>,
-    /// Names for its ports.
+    /// Named ports that rules can refer to.
     #[serde(default, deserialize_with = "named_ports", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<NamedPort>,
 }
 
-/// Links of a node.
+/// The interfaces that a HostEndpoint covers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(into = "String")]
 pub enum HostInterface {
-    /// All of them, written `*`.
+    /// All interfaces of the node, written as `*`.
     Every,
-    /// This one.
     Named(IfName),
 }
 
@@ -105,7 +102,8 @@ fn named_ports<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<NamedPort>, D::
 
 impl Checked for HostEndpoint {
     fn mistake(&self) -> Mistake {
-        let is_nowhere = self.spec.interface_name.is_none() && self.spec.expected_ips.is_empty();
-        is_nowhere.then(|| ("node", "no interface is selected: set interfaceName or expectedIPs".into()))
+        let has_no_interface = self.spec.interface_name.is_none() && self.spec.expected_ips.is_empty();
+        has_no_interface
+            .then(|| ("node", "no interface is selected: set interfaceName or expectedIPs".into()))
     }
 }

@@ -1,4 +1,4 @@
-//! IPReservation and IPAMConfiguration: which addresses pods never get, and how nodes get blocks.
+//! IPReservation and IPAMConfiguration: reserved addresses, and the settings for allocating address blocks to nodes.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -11,30 +11,26 @@ use super::{GLOBAL, Resource};
 use crate::meta::nullable;
 use crate::written::Ignored;
 
-/// The longest time that a released address may rest, in seconds.
+/// Maximum value of `ipCooldownSeconds`.
 const MAX_COOLDOWN: u16 = 1200;
 
-/// An IPReservation.
 pub type IpReservation = Resource<IpReservationKind, IpReservationSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IpReservationKind {
-    /// Addresses that pods do not get.
     #[serde(rename = "IPReservation")]
     IpReservation,
 }
 
-/// Addresses that pods do not get.
+/// Addresses that are not assigned to pods automatically.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct IpReservationSpec {
-    /// These ranges.
     #[serde(rename = "reservedCIDRs", deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub reserved_cidrs: Vec<ReservedRange>,
 }
 
-/// A range, also written as a single address.
+/// A reserved CIDR, which may also be written as a single address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ReservedRange(pub Cidr);
@@ -56,31 +52,28 @@ impl TryFrom<String> for ReservedRange {
     }
 }
 
-/// An IPAMConfiguration.
 pub type IpamConfiguration = Resource<IpamConfigurationKind, IpamConfigurationSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IpamConfigurationKind {
-    /// How nodes get blocks, and pods addresses.
     #[serde(rename = "IPAMConfiguration")]
     IpamConfiguration,
 }
 
-/// How nodes get blocks, and pods addresses.
+/// Settings for allocating blocks to nodes and addresses to pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IpamConfigurationSpec {
     /// Whether pods get addresses only from blocks of their own node. Otherwise nodes borrow addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strict_affinity: Option<bool>,
-    /// Whether nodes get new blocks when they need them; they do unless given.
+    /// Whether nodes claim new blocks when they need them. Default: true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_allocate_blocks: Option<bool>,
-    /// The most blocks of a family that a node gets; 0 stands for any number.
+    /// Maximum number of blocks per node and address family. 0 means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_blocks_per_host: Option<u32>,
-    /// For how many seconds no pod gets an address that another has released.
+    /// The number of seconds before a released address can be assigned to another pod.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip_cooldown_seconds: Option<u16>,
     #[serde(rename = "kubeVirtVMAddressPersistence", skip_serializing)]

@@ -1,4 +1,4 @@
-//! NetworkSet and GlobalNetworkSet: ranges with labels, which policies select as they select endpoints.
+//! NetworkSet and GlobalNetworkSet: labeled address ranges, which policies select in the same way as endpoints.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::Cidr;
@@ -10,16 +10,13 @@ use super::{NamespacedResource, Resource, kind};
 kind!(NetworkSetKind { NetworkSet });
 kind!(GlobalNetworkSetKind { GlobalNetworkSet });
 
-/// A NetworkSet.
 pub type NetworkSet = NamespacedResource<NetworkSetKind, NetworkSetSpec>;
-/// A GlobalNetworkSet.
 pub type GlobalNetworkSet = Resource<GlobalNetworkSetKind, NetworkSetSpec>;
 
-/// Ranges of a network set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NetworkSetSpec {
-    /// The ranges, which may overlap.
+    /// The set's address ranges, which may overlap.
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     pub nets: Vec<Cidr>,
 }

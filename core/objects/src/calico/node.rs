@@ -1,4 +1,4 @@
-//! Node: the labels of a node, and its part in BGP.
+//! Calico's Node object: the labels and BGP settings of a node.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,20 +9,17 @@ use super::{AsNumber, Resource};
 use crate::meta::nullable;
 use crate::written::{Ignored, unless_empty};
 
-/// A Node as Calico has it.
+/// Calico's Node object, as opposed to Kubernetes' Node.
 pub type CalicoNode = Resource<CalicoNodeKind, CalicoNodeSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CalicoNodeKind {
-    /// A node.
     Node,
 }
 
-/// The settings of a node. Only `bgp` affects a cluster.
+/// The `spec` of Calico's Node. Only `bgp` has an effect in a running cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CalicoNodeSpec {
-    /// Its part in BGP.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "NodeBgp::is_empty")]
     pub bgp: NodeBgp,
     /// The node's addresses, which are set only for analyzing files. In a cluster, nodes publish their own.
@@ -30,21 +27,21 @@ pub struct CalicoNodeSpec {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A node's part in BGP.
+/// The BGP settings of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NodeBgp {
-    /// Its AS number; that of all nodes unless given.
+    /// The node's AS number. Default: the cluster-wide AS number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub as_number: Option<AsNumber>,
-    /// Makes it a route reflector (RFC 4456) of the cluster with this id.
+    /// Makes the node a route reflector (RFC 4456) with this cluster ID.
     #[serde(
         rename = "routeReflectorClusterID",
         deserialize_with = "unless_empty",
         skip_serializing_if = "Option::is_none"
     )]
     pub route_reflector_cluster_id: Option<Ipv4Addr>,
-    /// Nodes publish their addresses themselves.
+    /// The address keys are ignored, because nodes publish their own addresses.
     #[serde(skip_serializing)]
     ipv4_address: Ignored,
     #[serde(skip_serializing)]

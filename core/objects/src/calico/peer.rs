@@ -1,4 +1,4 @@
-//! BGPPeer: which nodes speak with which routers, or with which other nodes.
+//! BGPPeer: BGP sessions between selected nodes and an external router or other nodes.
 
 use std::net::IpAddr;
 
@@ -11,58 +11,55 @@ use crate::meta::nullable;
 use crate::secret::PasswordSource;
 use crate::written::{Ignored, unless_empty};
 
-/// A BGPPeer.
 pub type BgpPeer = Resource<BgpPeerKind, BgpPeerSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BgpPeerKind {
-    /// Sessions of nodes.
     #[serde(rename = "BGPPeer")]
     BgpPeer,
 }
 
-/// Which nodes speak with whom, and how.
+/// The `spec` of a BGPPeer: both ends of the sessions, and the session settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct BgpPeerSpec {
-    /// The only node that speaks with the peer. Without this and `node_selector` all nodes do.
+    /// The single node that has the session. If neither this nor `node_selector` is set, all nodes do.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeName>,
-    /// The nodes that speak with the peer.
+    /// Selects the nodes that have a session with the peer.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<ObjectSelector>,
-    /// The address of a router, or of a node.
+    /// The peer's address, which may belong to a router or a node.
     #[serde(rename = "peerIP", deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub peer_ip: Option<PeerAddress>,
-    /// The AS number of the peer at that address.
+    /// The AS number of the peer at `peer_ip`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub as_number: Option<AsNumber>,
-    /// The nodes that are spoken with, instead of an address.
+    /// Selects nodes as the peers, as an alternative to `peer_ip`.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub peer_selector: Option<ObjectSelector>,
-    /// Where the password of the sessions is.
+    /// A reference to the sessions' password.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<PasswordSource>,
-    /// The maximum number of links to the peer, which its packets prove by their TTL (RFC 5082).
+    /// The maximum number of hops to the peer, enforced by checking the TTL of its packets (RFC 5082).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_security: Option<u8>,
-    /// How long the peer keeps a node's routes while its agent restarts.
+    /// How long the peer keeps a node's routes while the node's agent restarts.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub max_restart_time: Option<RestartTime>,
-    /// The BGPFilters that decide about routes, in this order.
+    /// The BGPFilters to apply to routes, in this order.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<Name>,
-    /// Where the peer sends packets for routes that a node has learned and passes on.
+    /// The next hop for routes that a node has learned and re-advertises to the peer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_hop_mode: Option<NextHopMode>,
-    /// An older way to write the mode `Keep`; without effect beside a mode.
+    /// The older form of `nextHopMode: Keep`. Ignored if `nextHopMode` is set.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "std::ops::Not::not")]
     pub keep_original_next_hop: bool,
-    /// Whether peers that are nodes speak with the selected nodes because of this object, too; they do unless given.
+    /// Whether this object also configures the reverse session on peers that are nodes. Default: `Auto`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reverse_peering: Option<ReversePeering>,
-    /// How often a node's own AS may be in the AS path of the peer's routes. Default: 0.
+    /// How many times the node's own AS may appear in the AS path of the peer's routes. Default: 0.
     #[serde(rename = "numAllowedLocalASNumbers", skip_serializing_if = "Option::is_none")]
     pub num_allowed_local_as_numbers: Option<u32>,
     /// The gateway through which nodes reach `peerIP`. They add a host route for it.
@@ -78,24 +75,24 @@ pub struct BgpPeerSpec {
     local_workload_selector: Ignored,
 }
 
-/// Who sets up the other side of a session between nodes.
+/// How the other end of a session between two nodes is configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReversePeering {
-    /// The same object.
+    /// The same BGPPeer configures both ends.
     Auto,
-    /// Another one.
+    /// The other end needs a separate BGPPeer.
     Manual,
 }
 
-/// Where a peer sends packets for routes that a node has learned and passes on.
+/// The next hop for routes that a node has learned and re-advertises.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NextHopMode {
-    /// To the router that the node has learned; peers in other ASes send them to the node.
+    /// Keeps the original next hop for iBGP peers, and uses the node's address for eBGP peers.
     Auto,
-    /// To the node.
+    /// Always uses the node's address (next-hop-self).
     #[serde(rename = "Self")]
     Own,
-    /// To the router that the node has learned.
+    /// Always keeps the original next hop.
     Keep,
 }
 

@@ -1,4 +1,5 @@
-//! Calico's policies: NetworkPolicy, GlobalNetworkPolicy, and those of both that are staged.
+//! Calico's policies: NetworkPolicy, GlobalNetworkPolicy, and the staged policies, which are previewed but not
+//! enforced.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Name, Order};
@@ -17,81 +18,83 @@ kind!(StagedNetworkPolicyKind { StagedNetworkPolicy });
 kind!(StagedGlobalNetworkPolicyKind { StagedGlobalNetworkPolicy });
 kind!(StagedKubernetesNetworkPolicyKind { StagedKubernetesNetworkPolicy });
 
-/// A NetworkPolicy of Calico: what the pods of a namespace may receive and send.
+/// Calico's NetworkPolicy, which applies to pods in one namespace.
 pub type CalicoNetworkPolicy = NamespacedResource<CalicoNetworkPolicyKind, CalicoPolicySpec>;
-/// A GlobalNetworkPolicy: the same for pods of all namespaces, and for host endpoints.
+/// Calico's cluster-wide policy, which applies to pods in all namespaces and to host endpoints.
 pub type GlobalNetworkPolicy = Resource<GlobalNetworkPolicyKind, CalicoPolicySpec>;
-/// A NetworkPolicy of Calico that is not in force yet.
+/// A Calico NetworkPolicy that is previewed but not enforced.
 pub type StagedNetworkPolicy = NamespacedResource<StagedNetworkPolicyKind, CalicoPolicySpec>;
-/// A GlobalNetworkPolicy that is not in force yet.
+/// A GlobalNetworkPolicy that is previewed but not enforced.
 pub type StagedGlobalNetworkPolicy = Resource<StagedGlobalNetworkPolicyKind, CalicoPolicySpec>;
-/// A NetworkPolicy of Kubernetes that is not in force yet.
+/// A Kubernetes NetworkPolicy that is previewed but not enforced.
 pub type StagedKubernetesNetworkPolicy =
     NamespacedResource<StagedKubernetesNetworkPolicyKind, StagedKubernetesSpec>;
 
-/// What a policy of Calico says. The first rule of the first policy that allows, denies or passes a connection decides.
+/// The `spec` of a Calico policy. Policies and their rules are evaluated in order, and the first matching `Allow`,
+/// `Deny` or `Pass` rule decides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", from = "WrittenPolicy")]
 pub struct CalicoPolicySpec {
-    /// The tier that it is in; `default` unless given.
+    /// The policy's tier. `None` means the tier `default`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<Name>,
-    /// Its place among the policies of its tier.
+    /// The policy's position in the evaluation order of its tier. Lower values come first.
     #[serde(skip_serializing_if = "is_last")]
     pub order: Order,
-    /// The endpoints that it is about; all unless given.
+    /// Selects the endpoints that the policy applies to. Default: all endpoints.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<ObjectSelector>,
-    /// Only pods whose service account has such labels.
+    /// Restricts the policy to pods whose service account's labels match.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_account_selector: Option<ObjectSelector>,
-    /// Only pods whose namespace has such labels. This key and the three below `egress` are of global policies only.
+    /// Restricts the policy to pods whose namespace's labels match. This key, `doNotTrack`, `preDNAT` and
+    /// `applyOnForward` are only valid in global policies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace_selector: Option<ObjectSelector>,
-    /// The directions that it is about.
+    /// The directions that the policy applies to.
     pub types: Vec<Direction>,
-    /// Rules for connections to the endpoints.
+    /// Rules for connections to the selected endpoints.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<CalicoRule>,
-    /// Rules for connections that they open.
+    /// Rules for connections that the selected endpoints open.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<CalicoRule>,
-    /// Whether it judges packets before the connection table, and those that it allows get no entry there.
+    /// True if the policy is evaluated before connection tracking. Packets that it allows get no conntrack entry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub do_not_track: bool,
-    /// Whether it goes by the address and port that were called.
+    /// True if the policy matches the original destination address and port, before DNAT.
     #[serde(rename = "preDNAT", skip_serializing_if = "std::ops::Not::not")]
     pub pre_dnat: bool,
-    /// Whether it is also about traffic that nodes pass on.
+    /// True if the policy also applies to traffic that nodes forward.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub apply_on_forward: bool,
-    /// What becomes of the policy of the same name; only staged policies say it.
+    /// The staged change to the enforced policy with the same name. Only valid in staged policies.
     #[serde(skip_serializing_if = "StagedAction::is_set")]
     pub staged_action: StagedAction,
 }
 
-/// What a staged policy would do to the policy in force that has its name.
+/// The change that a staged policy would make to the enforced policy with the same name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StagedAction {
-    /// Take its place.
+    /// Replaces the enforced policy.
     #[default]
     Set,
-    /// Delete it.
+    /// Deletes the enforced policy.
     Delete,
-    /// Nothing yet: a program still learns what it should say.
+    /// Changes nothing yet, because a tool is still learning the policy's rules.
     Learn,
-    /// Nothing.
+    /// Changes nothing.
     Ignore,
 }
 
-/// What a staged policy of Kubernetes says.
+/// The `spec` of a StagedKubernetesNetworkPolicy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", try_from = "WrittenStaged")]
 pub struct StagedKubernetesSpec {
-    /// What becomes of the policy of the same name.
+    /// The staged change to the enforced policy with the same name.
     #[serde(skip_serializing_if = "StagedAction::is_set")]
     pub staged_action: StagedAction,
-    /// What the policy would say.
+    /// The `spec` of the proposed NetworkPolicy.
     #[serde(flatten)]
     pub policy: PolicySpec,
 }
@@ -122,7 +125,7 @@ struct WrittenPolicy {
     apply_on_forward: bool,
     #[serde(deserialize_with = "nullable")]
     staged_action: StagedAction,
-    /// They never change what is enforced.
+    /// Ignored, because performance hints never change a verdict.
     #[serde(rename = "performanceHints")]
     _performance_hints: Ignored,
 }
@@ -154,7 +157,7 @@ impl From<WrittenPolicy> for CalicoPolicySpec {
 }
 
 impl Default for CalicoPolicySpec {
-    /// In which nothing is written: it is about what all endpoints receive, and has no rules.
+    /// Returns the empty spec, which applies to the ingress traffic of all endpoints and has no rules.
     fn default() -> CalicoPolicySpec {
         WrittenPolicy::default().into()
     }

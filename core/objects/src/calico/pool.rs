@@ -1,4 +1,4 @@
-//! IPPool: a range that pods get addresses from, and how packets get there.
+//! IPPool: an address range for pods, with its encapsulation and NAT settings.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Cidr, Path, Pool, PoolAccess, PoolError};
@@ -9,108 +9,103 @@ use crate::meta::nullable;
 use crate::network::Preset;
 use crate::written::unless_empty;
 
-/// An IPPool.
 pub type IpPool = Resource<IpPoolKind, IpPoolSpec>;
 
-/// The one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IpPoolKind {
-    /// A range that pods get addresses from.
     #[serde(rename = "IPPool")]
     IpPool,
 }
 
-/// A range that pods get addresses from, and how packets get there.
+/// The `spec` of an IPPool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IpPoolSpec {
-    /// The range.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub cidr: Option<Cidr>,
-    /// The prefix length of a block; 26 or 122 unless given.
+    /// The prefix length of the pool's blocks. Default: 26 for IPv4, 122 for IPv6.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub block_size: Option<u8>,
-    /// When packets between nodes go through VXLAN.
+    /// When traffic between nodes is encapsulated in VXLAN.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vxlan_mode: Option<TunnelMode>,
-    /// When they go through IP in IP; Tartan uses VXLAN.
+    /// When Calico would encapsulate traffic in IP-in-IP. Tartan uses VXLAN instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ipip_mode: Option<TunnelMode>,
-    /// Whether traffic that leaves the cluster takes the node's address.
+    /// True if traffic that leaves the cluster is masqueraded to the node's address.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "std::ops::Not::not")]
     pub nat_outgoing: bool,
-    /// Whether no pod or Service gets an address from it any more. Traffic to its range is not masqueraded.
+    /// True if the pool assigns no new addresses to pods or Services. Traffic to its range is still not masqueraded.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "std::ops::Not::not")]
     pub disabled: bool,
-    /// Whether nodes do not announce its blocks to routers outside.
+    /// True if nodes do not advertise the pool's blocks to external routers.
     #[serde(
         rename = "disableBGPExport",
         deserialize_with = "nullable",
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub disable_bgp_export: bool,
-    /// The nodes that get blocks of it; all unless given.
+    /// The nodes that get blocks from the pool. Default: all nodes.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<ObjectSelector>,
-    /// The namespaces whose pods get addresses from it; all unless given.
+    /// The namespaces whose pods get addresses from the pool. Default: all namespaces.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub namespace_selector: Option<ObjectSelector>,
-    /// What its addresses are for; also pods unless given.
+    /// The allowed uses of the pool's addresses. If the list is empty, pods can use the pool.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub allowed_uses: Vec<AllowedUse>,
-    /// Whether pods get addresses from it that ask for none; they do unless given.
+    /// Whether pods get addresses from the pool without requesting it. Default: `Automatic`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub assignment_mode: Option<AssignmentMode>,
 }
 
-/// When packets between nodes go through a tunnel.
+/// When traffic between nodes is encapsulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TunnelMode {
-    /// Never.
     Never,
-    /// Where a router is between the nodes.
+    /// Only if the nodes are in different subnets.
     CrossSubnet,
-    /// Always.
     Always,
 }
 
-/// What addresses are for.
+/// A purpose for which a pool's addresses can be assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllowedUse {
-    /// Pods.
+    /// Addresses of pods.
     Workload,
-    /// The nodes' own tunnel devices.
+    /// Addresses of the nodes' own tunnel devices.
     Tunnel,
-    /// Services.
+    /// Addresses of LoadBalancer Services.
     LoadBalancer,
 }
 
 /// Which pods get addresses from a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AssignmentMode {
-    /// All.
+    /// Any pod.
     Automatic,
-    /// Those that ask for it, or for one of its addresses.
+    /// Only pods that request the pool or one of its addresses.
     Manual,
 }
 
 impl IpPoolSpec {
-    /// Returns the range, cut into blocks; None if it cannot be.
+    /// Returns the range with its block size, or `None` if the range is missing or the two do not form a valid pool.
     pub fn pool(&self) -> Option<Pool> {
-        self.cut(self.cidr?).ok()
+        self.to_pool(self.cidr?).ok()
     }
 
-    /// Whether its addresses are for pods.
+    /// Returns true if pods can get addresses from the pool.
     pub fn is_for_pods(&self) -> bool {
         self.allowed_uses.is_empty() || self.allowed_uses.contains(&AllowedUse::Workload)
     }
 
-    /// Returns its range if Services of type LoadBalancer can have addresses from it.
+    /// Returns the pool's range if LoadBalancer Services can get addresses from it.
     pub fn load_balancer_range(&self) -> Option<Cidr> {
         self.cidr.filter(|_| self.allowed_uses.contains(&AllowedUse::LoadBalancer) && !self.is_for_pods())
     }
 
-    /// Returns which pods get addresses from it on a node that is selected, or is not.
+    /// Returns which pods on a node get addresses from the pool. `is_selected` is true if `nodeSelector` matches that
+    /// node.
     pub fn access(&self, is_selected: bool) -> PoolAccess {
         let is_manual = self.assignment_mode == Some(AssignmentMode::Manual);
         match &self.namespace_selector {
@@ -121,7 +116,7 @@ impl IpPoolSpec {
         }
     }
 
-    /// Returns the paths to its pods on other nodes, best first; None if the object does not say.
+    /// Returns the paths to the pool's pods on other nodes in order of preference, or `None` if no tunnel mode is set.
     pub fn paths(&self) -> Option<Vec<Path>> {
         Some(match self.tunnel_mode()? {
             TunnelMode::Never => vec![Path::Direct],
@@ -130,19 +125,19 @@ impl IpPoolSpec {
         })
     }
 
-    /// Returns when packets go through a tunnel, whichever it is called after.
+    /// Returns the effective tunnel mode: `vxlanMode` or `ipipMode`, whichever encapsulates more traffic.
     pub fn tunnel_mode(&self) -> Option<TunnelMode> {
         [self.vxlan_mode, self.ipip_mode].into_iter().flatten().max()
     }
 
-    fn cut(&self, cidr: Cidr) -> Result<Pool, PoolError> {
+    fn to_pool(&self, cidr: Cidr) -> Result<Pool, PoolError> {
         let block_size = self.block_size.or(Preset::Calico.block_size(cidr.family()));
         Pool::routed(cidr, block_size.unwrap_or(cidr.length()))?.usable()
     }
 }
 
 impl IpPool {
-    /// Returns why `apply` would reject this pool, which a store may hold all the same.
+    /// Returns the reason why `tartan apply` would reject this pool, if any. A store may still contain such a pool.
     pub fn hazard(&self) -> Option<String> {
         self.not_in_files().map(|(_, reason)| reason)
     }
@@ -187,11 +182,11 @@ impl Checked for IpPool {
         if has_tunnel(spec.vxlan_mode) && has_tunnel(spec.ipip_mode) {
             return Some(("ipipMode", "set either vxlanMode or ipipMode, not both".into()));
         }
-        // No node takes a block from such a pool, so any range is valid.
+        // Nodes take no blocks from a pool that is disabled or not for pods, so any range is valid.
         if spec.disabled || !spec.is_for_pods() {
             return None;
         }
-        let error = spec.cut(cidr).err()?;
+        let error = spec.to_pool(cidr).err()?;
         let is_of_size = matches!(error, PoolError::BlockSize { .. }) && spec.block_size.is_some();
         Some((if is_of_size { "blockSize" } else { "cidr" }, error.to_string()))
     }

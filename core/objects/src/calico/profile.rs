@@ -1,4 +1,4 @@
-//! Profile: rules for host endpoints that no policy decides about, and labels for them.
+//! Profile: labels for host endpoints, and fallback rules for traffic that no policy decides.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,20 +10,19 @@ use crate::meta::nullable;
 
 kind!(ProfileKind { Profile });
 
-/// A Profile.
 pub type Profile = Resource<ProfileKind, ProfileSpec>;
 
-/// What endpoints get by a profile.
+/// The labels and rules that a profile gives to endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ProfileSpec {
-    /// Labels. Those that an endpoint has itself win.
+    /// Labels that endpoints inherit. An endpoint's own labels take precedence.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Labels::is_empty")]
     pub labels_to_apply: Labels,
-    /// Rules for connections to them.
+    /// Rules for connections to the endpoints.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<CalicoRule>,
-    /// Rules for connections that they open.
+    /// Rules for connections that the endpoints open.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<CalicoRule>,
 }

@@ -13,151 +13,146 @@ use crate::meta::nullable;
 use crate::policy::{Direction, MAX_RULES, Ports};
 use crate::written::unless_empty;
 
-/// TCP's number (IANA, Protocol Numbers).
+/// The IP protocol number of TCP (IANA, Protocol Numbers).
 const TCP: u8 = 6;
-/// The numbers of ICMP and ICMPv6.
+/// The IP protocol numbers of ICMP and ICMPv6.
 const ICMP: [u8; 2] = [1, 58];
 
-/// What a rule does with connections that it matches.
+/// The action for connections that match a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RuleAction {
-    /// They may be.
     Allow,
-    /// They may not.
     Deny,
-    /// They are logged, and the next rule is asked.
+    /// Logs the connection, and continues with the next rule.
     Log,
-    /// The next tier decides.
+    /// Skips the rest of this tier, and continues with the next tier.
     Pass,
 }
 
-/// A rule. It matches connections that fit everything that it names.
+/// A rule of a Calico policy or profile. A connection matches if it meets all conditions that are set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CalicoRule {
-    /// What it does with them.
     pub action: RuleAction,
-    /// Only those of this family.
+    /// The address family that the connection must use.
     #[serde(default, with = "ip_version", skip_serializing_if = "Option::is_none")]
     pub ip_version: Option<Family>,
-    /// Only those of this protocol. Without one, `ports` has only names: of ports of any protocol.
+    /// The protocol that must match. If unset, `ports` may only contain names, which match ports of any protocol.
     #[serde(default, with = "protocol", skip_serializing_if = "Option::is_none")]
     pub protocol: Option<ProtocolNumber>,
-    /// Not those of this protocol.
+    /// A protocol that must not match.
     #[serde(default, with = "protocol", skip_serializing_if = "Option::is_none")]
     pub not_protocol: Option<ProtocolNumber>,
-    /// Only these messages of ICMP or ICMPv6.
+    /// The ICMP or ICMPv6 type and code that must match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpMatch>,
-    /// Not these messages.
+    /// An ICMP or ICMPv6 type and code that must not match.
     #[serde(default, rename = "notICMP", skip_serializing_if = "Option::is_none")]
     pub not_icmp: Option<IcmpMatch>,
-    /// What the client is.
+    /// Conditions on the client.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "EntityRule::is_empty")]
     pub source: EntityRule,
-    /// What the server is.
+    /// Conditions on the server.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "EntityRule::is_empty")]
     pub destination: EntityRule,
-    /// Only these requests, which proxies see. Where none asks about them, the rule matches no connection.
+    /// Conditions on HTTP requests. If no proxy checks the requests with the agent, the rule matches no connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<HttpMatch>,
-    /// Notes of people and programs, without effect.
+    /// Annotations, which have no effect on traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<RuleMetadata>,
 }
 
-/// What one end of a connection has to be. Of each list one has to fit.
+/// Match conditions for one end of a connection. Within a list, one matching entry is enough.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct EntityRule {
-    /// Its address is in one of these ranges.
+    /// The address must be in one of these ranges.
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     pub nets: Vec<Cidr>,
-    /// Its address is in none of these.
+    /// The address must not be in any of these ranges.
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     pub not_nets: Vec<Cidr>,
-    /// It is an endpoint, or in a network set, with such labels.
+    /// The address must belong to an endpoint or network set whose labels match.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub selector: Option<ObjectSelector>,
-    /// It is nothing with such labels; an address of nobody fits.
+    /// The address must not belong to an endpoint or network set whose labels match. Unknown addresses meet this
+    /// condition.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub not_selector: Option<ObjectSelector>,
-    /// Its namespace has such labels; `global()` stands for what lives in none.
+    /// The labels of the endpoint's namespace must match. `global()` selects objects that have no namespace.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub namespace_selector: Option<ObjectSelector>,
-    /// It is behind this Service, which is in the policy's namespace unless it names one.
+    /// The endpoint must be a backend of this Service. The Service's namespace defaults to the policy's.
     #[serde(with = "service", skip_serializing_if = "Option::is_none")]
     pub services: Option<ObjectName>,
-    /// Its port is one of these.
+    /// The port must be one of these.
     #[serde(with = "ports", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Ports>,
-    /// Its port is none of these.
+    /// The port must not be any of these.
     #[serde(with = "ports", skip_serializing_if = "Vec::is_empty")]
     pub not_ports: Vec<Ports>,
-    /// It is a pod that runs as one of these service accounts, or a client whose certificate names one.
+    /// The endpoint must be a pod that runs as one of these service accounts, or a client whose certificate names one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_accounts: Option<ServiceAccountMatch>,
 }
 
-/// Service accounts that fit all of this.
+/// Selects service accounts by name and labels. Both conditions must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceAccountMatch {
-    /// They have one of these names; any if there is none.
+    /// The allowed names. An empty list matches any name.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<Name>,
-    /// They have such labels.
+    /// A selector on the service account's labels.
     #[serde(deserialize_with = "unless_empty", skip_serializing_if = "Option::is_none")]
     pub selector: Option<ObjectSelector>,
 }
 
-/// Messages of ICMP or ICMPv6.
+/// Match conditions for ICMP or ICMPv6 messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct IcmpMatch {
-    /// Those of this type; all if there is none.
+    /// The ICMP type. `None` matches all types.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<u8>,
-    /// Those of this type with this code.
+    /// The ICMP code, which requires a type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<u8>,
 }
 
-/// Requests of HTTP that fit both lists; an empty one fits all.
+/// Match conditions for HTTP requests. Both lists must match, and an empty list matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HttpMatch {
-    /// Methods, such as `GET`; `*` is any.
+    /// HTTP methods, such as `GET`. `*` matches any method.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub methods: Vec<String>,
-    /// Paths.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<HttpPath>,
 }
 
-/// Paths of requests.
+/// A match condition for the path of an HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HttpPath {
-    /// This one.
     Exact(String),
-    /// This one, and all below it.
+    /// Matches this path and all paths below it.
     Prefix(String),
 }
 
 impl HttpPath {
-    /// Whether no request can have it.
+    /// Returns true if no request can have this path, because it is malformed.
     fn is_impossible(&self) -> bool {
         let (HttpPath::Exact(path) | HttpPath::Prefix(path)) = self;
         !path.starts_with('/') || path.contains(|c: char| c.is_whitespace() || matches!(c, '?' | '#'))
     }
 }
 
-/// Notes about a rule.
+/// The annotations of a rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuleMetadata {
-    /// By name.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
 }
@@ -179,7 +174,7 @@ impl CalicoRule {
         }
     }
 
-    /// Returns why Calico would reject a rule that can be evaluated.
+    /// Returns the reason why Calico would reject this rule, although Tartan can evaluate it.
     pub fn hazard(&self) -> Option<&'static str> {
         let mut nets = [&self.source, &self.destination]
             .into_iter()
@@ -211,12 +206,12 @@ impl CalicoRule {
         !Family::ALL.into_iter().any(allows)
     }
 
-    /// Returns what does not go together in a rule of this direction.
+    /// Returns the reason why the rule's keys are an invalid combination for this direction, if any.
     pub(crate) fn mistake(&self, direction: Direction) -> Option<&'static str> {
         let protocol = self.protocol.map(|ProtocolNumber(number)| number);
         let ends = [&self.source, &self.destination];
         let is_icmp = protocol.is_some_and(|number| ICMP.contains(&number));
-        let may_ask_http = self.action == RuleAction::Allow && protocol.is_none_or(|number| number == TCP);
+        let may_match_http = self.action == RuleAction::Allow && protocol.is_none_or(|number| number == TCP);
         let (own, peer) = match direction {
             Direction::Ingress => (&self.destination, &self.source),
             Direction::Egress => (&self.source, &self.destination),
@@ -227,7 +222,7 @@ impl CalicoRule {
             Some("icmp and notICMP need the protocol ICMP or ICMPv6")
         } else if [self.icmp, self.not_icmp].iter().flatten().any(IcmpMatch::lacks_type) {
             Some("an ICMP code needs a type")
-        } else if self.http.is_some() && !(may_ask_http && direction == Direction::Ingress) {
+        } else if self.http.is_some() && !(may_match_http && direction == Direction::Ingress) {
             Some("http needs an ingress rule with the action Allow, and no protocol but TCP")
         } else if self.http.iter().flat_map(|http| &http.paths).any(HttpPath::is_impossible) {
             Some("HTTP paths must begin with / and contain no space, ? or #")
@@ -243,7 +238,7 @@ impl CalicoRule {
     }
 }
 
-/// Returns the first mistake in these rules.
+/// Returns the first validation error in these rules.
 pub(super) fn mistake_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
     let lists = [("ingress", Direction::Ingress, ingress), ("egress", Direction::Egress, egress)];
     lists.into_iter().find_map(|(key, direction, rules)| {
@@ -260,7 +255,8 @@ pub(super) fn mistake_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) ->
     })
 }
 
-/// Returns the first of these rules that can match no packet. Calico rejects it, because it seems to protect something.
+/// Returns an error for the first rule whose address families conflict. Calico rejects such a rule, because it appears
+/// to protect traffic that it can never match.
 pub(super) fn hazard_in_rules(ingress: &[CalicoRule], egress: &[CalicoRule]) -> Mistake {
     [("ingress", ingress), ("egress", egress)].into_iter().find_map(|(key, rules)| {
         let (at, reason) = rules.iter().enumerate().find_map(|(at, rule)| Some((at, rule.hazard()?)))?;
@@ -290,7 +286,7 @@ impl EntityRule {
         }
     }
 
-    /// Whether it has keys that do not go with `services` in a rule of this direction.
+    /// Returns true if keys are set that cannot be combined with `services` in a rule of this direction.
     fn names_more_than_services(&self, direction: Direction) -> bool {
         let has_ports = !self.ports.is_empty() || !self.not_ports.is_empty();
         has_ports && direction == Direction::Egress
@@ -303,12 +299,12 @@ impl EntityRule {
     }
 
     fn wrong_global(&self) -> Option<&'static str> {
-        let asks =
+        let has_global =
             |selector: &Option<ObjectSelector>| selector.as_ref().is_some_and(ObjectSelector::asks_global);
         let namespaces = self.namespace_selector.as_ref().map(ObjectSelector::selector);
-        if asks(&self.selector) || asks(&self.not_selector) {
+        if has_global(&self.selector) || has_global(&self.not_selector) {
             Some("global() is allowed only in namespaceSelector")
-        } else if asks(&self.namespace_selector) && namespaces != Some(&Selector::Global) {
+        } else if has_global(&self.namespace_selector) && namespaces != Some(&Selector::Global) {
             Some("global() cannot be combined with other conditions")
         } else {
             None
@@ -316,7 +312,7 @@ impl EntityRule {
     }
 }
 
-/// A Service by its name, and by its namespace if that is another one.
+/// A serde module for a reference to a Service: its name, and optionally its namespace.
 mod service {
     use super::{Deserialize, Deserializer, Name, ObjectName, Serialize, Serializer, unless_empty};
 

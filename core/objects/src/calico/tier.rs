@@ -1,4 +1,4 @@
-//! Tier: policies that are asked together, before those of the next tier.
+//! Tier: a group of policies that is evaluated before the policies of the next tier.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::Order;
@@ -8,17 +8,16 @@ use super::{Resource, RuleAction, kind};
 
 kind!(TierKind { Tier });
 
-/// A Tier.
 pub type Tier = Resource<TierKind, TierSpec>;
 
-/// When a tier is asked, and how it ends.
+/// The evaluation order and default action of a tier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct TierSpec {
-    /// Its place among the tiers.
+    /// The tier's position in the evaluation order. Lower values come first.
     pub order: Order,
-    /// What becomes of connections that none of its rules decides, if one of its policies is about the endpoint: `Deny`, or
-    /// `Pass` to the next tier.
+    /// The action if a policy in the tier selects the endpoint, but no rule decides the connection: `Deny`, or `Pass`
+    /// to the next tier.
     pub default_action: RuleAction,
 }
 

@@ -1,4 +1,4 @@
-//! Values in Calico's objects.
+//! Value types in Calico's objects: AS numbers, communities, restart times, peer addresses and selectors.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -13,45 +13,38 @@ use crate::written::NumberOrText;
 
 /// BGP's TCP port.
 const PORT: u16 = 179;
-/// The longest restart time: BGP has 12 bits for it (RFC 4724, section 3).
+/// Maximum graceful restart time in seconds. BGP encodes it in 12 bits (RFC 4724, section 3).
 const MAX_RESTART_TIME: u32 = 4095;
 
-/// Why a value in a Calico object is refused.
+/// The reason why a value in a Calico object is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ValueError {
-    /// Not an AS number.
     #[error("{0:?} is not an AS number: write 1 to 4294967295, or two numbers in quotes as in \"1.10\"")]
     AsNumber(String),
-    /// Not a community.
     #[error("{0:?} is not a community: write aa:nn with numbers up to 65535, or aa:nn:mm")]
     Community(String),
-    /// Not a restart time.
     #[error("{0:?} is not a restart time: write 0 to 4095 seconds, as in 120s or 2m0s")]
     RestartTime(String),
-    /// Not an address.
     #[error("{0:?} is not an address: write it as in 192.0.2.1 or fd00::1")]
     Address(String),
-    /// An address with a port that is not BGP's.
     #[error("port {0} is not supported: nodes connect to port 179 of their peers")]
     Port(u16),
-    /// Not a protocol.
     #[error("{0:?} is not a protocol: write TCP, UDP, SCTP, ICMP, ICMPv6, UDPLite or a number from 1 to 255")]
     Protocol(String),
-    /// A protocol whose packets have no ports.
     #[error("protocol {0:?} has no ports: write TCP, UDP or SCTP")]
     WithoutPorts(String),
-    /// Not a port of a rule.
     #[error("{0:?} is not a port: write 0 to 65535, a range as in 8000:8080, or a name")]
     Ports(String),
 }
 
-/// The number of an autonomous system. It may be written in quotes, and there also as in `1.10` (RFC 5396).
+/// An autonomous system number. It may be written as a number, a quoted number, or in dotted notation such as `"1.10"`
+/// (RFC 5396).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "NumberOrText", into = "u32")]
 pub struct AsNumber(NonZeroU32);
 
 impl AsNumber {
-    /// As a number, which is not 0.
+    /// Returns the number, which is never 0.
     pub const fn get(self) -> u32 {
         self.0.get()
     }
@@ -78,13 +71,13 @@ impl TryFrom<NumberOrText> for AsNumber {
     }
 }
 
-/// A tag of routes.
+/// A BGP community, which tags routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum CommunityValue {
-    /// Two numbers (RFC 1997).
+    /// A standard community (RFC 1997).
     Plain(u16, u16),
-    /// Three larger ones (RFC 8092).
+    /// A large community (RFC 8092).
     Large(u32, u32, u32),
 }
 
@@ -118,13 +111,13 @@ impl From<CommunityValue> for String {
     }
 }
 
-/// For how many seconds a peer keeps the routes of a speaker that restarts.
+/// The graceful restart time: how long a peer keeps the routes of a restarting BGP speaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(into = "String")]
 pub struct RestartTime(u16);
 
 impl RestartTime {
-    /// In seconds, 4095 at most.
+    /// Returns the time in seconds, at most 4095.
     pub const fn seconds(self) -> u16 {
         self.0
     }
@@ -133,14 +126,14 @@ impl RestartTime {
 impl FromStr for RestartTime {
     type Err = ValueError;
 
-    /// Reads a duration as Go writes it, in whole hours, minutes and seconds.
+    /// Parses a Go duration such as `2m0s`. Only whole hours, minutes and seconds are accepted.
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let wrong = || ValueError::RestartTime(shorten(text));
         let (mut total, mut rest) = (0_u32, text);
         while !rest.is_empty() {
             let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
-            let (number, behind) = rest.split_at(digits);
-            let (unit, left) = behind.split_at_checked(1).ok_or_else(wrong)?;
+            let (number, suffix) = rest.split_at(digits);
+            let (unit, left) = suffix.split_at_checked(1).ok_or_else(wrong)?;
             let factor = match unit {
                 "h" => 3600,
                 "m" => 60,
@@ -162,7 +155,7 @@ impl From<RestartTime> for String {
     }
 }
 
-/// The address of a peer. It may be written with BGP's port.
+/// The address of a BGP peer. It may be written with port 179, but with no other port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct PeerAddress(pub IpAddr);
 
@@ -184,38 +177,38 @@ impl FromStr for PeerAddress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(into = "String")]
 pub struct ObjectSelector {
-    /// As it was written: the canonical form may be longer than what is read.
+    /// The original text. It is kept because the canonical form could exceed the parser's length limit.
     text: Box<str>,
     selector: Selector,
 }
 
 impl ObjectSelector {
-    /// Whether an object with these labels is selected.
+    /// Returns true if the selector matches these labels.
     pub fn matches(&self, labels: &impl Labels) -> bool {
         self.selector.matches(labels)
     }
 
-    /// As it was written.
+    /// Returns the selector's original text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// What it says.
+    /// Returns the parsed selector.
     pub fn selector(&self) -> &Selector {
         &self.selector
     }
 
-    /// Whether `global()` stands anywhere in it, which only namespace selectors of rules may have.
+    /// Returns true if the selector contains `global()`, which is only valid in a rule's `namespaceSelector`.
     pub(crate) fn asks_global(&self) -> bool {
-        fn asks(selector: &Selector) -> bool {
+        fn contains_global(selector: &Selector) -> bool {
             match selector {
                 Selector::Global => true,
-                Selector::Not(inner) => asks(inner),
-                Selector::And(parts) | Selector::Or(parts) => parts.iter().any(asks),
+                Selector::Not(inner) => contains_global(inner),
+                Selector::And(parts) | Selector::Or(parts) => parts.iter().any(contains_global),
                 _ => false,
             }
         }
-        asks(&self.selector)
+        contains_global(&self.selector)
     }
 }
 
@@ -256,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_times_are_durations_of_go() {
+    fn restart_times_are_go_durations() {
         let seconds = |text: &str| text.parse().ok().map(RestartTime::seconds);
         assert_eq!(["0s", "120s", "2m0s", "1h5m"].map(seconds), [Some(0), Some(120), Some(120), Some(3900)]);
         for wrong in ["120", "1.5s", "100ms", "2h", "s", "1d", "99999999999s", "1ä"] {
@@ -265,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_at_bgps_port() {
+    fn peer_addresses_accept_only_port_179() {
         let address =
             |text: &str| text.parse::<PeerAddress>().map(|PeerAddress(address)| address.to_string());
         assert_eq!(address("192.0.2.1:179").unwrap(), "192.0.2.1");

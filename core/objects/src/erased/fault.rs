@@ -1,4 +1,4 @@
-//! Errors of types, which the format turns into its own.
+//! A format-independent deserialization error, which converts to the format's own error type.
 
 use std::fmt;
 
@@ -8,10 +8,11 @@ use serde::de::{self, Expected, Unexpected};
 /// Names of fields or variants.
 pub(super) type Names = &'static [&'static str];
 
-/// An error while a type is read. It keeps what Serde says of it, as formats find the line and column by that.
+/// A deserialization error. It preserves Serde's error category, because formats use the category to find the line and
+/// column.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// The format has stored an error of its own, with this text.
+    /// The message of an error from the format itself. The original error is stored in a `FormatPart`.
     Format(String),
     Custom(String),
     InvalidType(Mismatch, String),
@@ -25,16 +26,16 @@ pub(super) enum Fault {
 /// A value that the type did not expect.
 #[derive(Debug)]
 pub(super) enum Mismatch {
-    /// `serde_json` calls it null.
+    /// Kept as a separate variant because `serde_json` reports it as "null".
     Unit,
-    /// `serde_json` formats it in its own way.
+    /// Kept as a separate variant because `serde_json` formats floats in its own way.
     Float(f64),
-    /// As Serde describes it.
+    /// Any other value, as Serde's description of it.
     Other(String),
 }
 
 impl Fault {
-    /// Returns the error that the format has stored, or makes one.
+    /// Converts this error to the format's error type. Returns `stored` if the error came from the format itself.
     pub(super) fn raise<E: de::Error>(&self, stored: Option<E>) -> E {
         match self {
             Fault::Format(text) => stored.unwrap_or_else(|| E::custom(text)),

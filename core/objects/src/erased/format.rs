@@ -1,4 +1,4 @@
-//! The side of the formats: one seed and one visitor for all types.
+//! The adapters that data formats use: one seed and one visitor for all types.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -11,18 +11,20 @@ use super::{Content, ErasedEnum, ErasedMap, ErasedSeed, ErasedSeq, ErasedVisitor
 
 pub(super) use private::de::Buffer;
 
-/// The `DeserializeSeed` that every format sees.
+/// The only `DeserializeSeed` that formats receive, whatever the target type.
 pub(crate) struct AnySeed<'a, 'de> {
     pub(super) seed: &'a mut dyn ErasedSeed<'de>,
 }
 
-/// The `Visitor` that every format sees. `M` is [`Buffer`] if the type's visitor is Serde's buffer.
+/// The only `Visitor` that formats receive. `M` is [`Buffer`] if the wrapped visitor is Serde's buffer for untagged and
+/// flattened values.
 pub(super) struct ContentVisitor<'a, 'de, M> {
     visitor: &'a mut dyn ErasedVisitor<'de>,
     marker: PhantomData<M>,
 }
 
-/// Lends a part of a format to a type. It keeps the format's error, with line and column, while the type returns a [`Fault`].
+/// Wraps a format's `Deserializer`, `SeqAccess`, `MapAccess` or `EnumAccess`. It stores the format's error, with line
+/// and column, while a [`Fault`] propagates through the type's code.
 pub(super) struct FormatPart<T, E> {
     pub(super) part: T,
     error: Option<E>,
@@ -30,10 +32,10 @@ pub(super) struct FormatPart<T, E> {
 
 mod private {
     pub(super) mod de {
-        /// Marks the visitor of Serde's buffer of untagged and flattened values.
+        /// Marks the visitor with which Serde buffers untagged and flattened values.
         ///
-        /// `serde-saphyr` passes a value with a tag (`!tag value`) to this buffer as a map. It recognizes the buffer by the name of
-        /// the visitor's type, which must contain `::private::de::` and be called `ContentVisitor`.
+        /// `serde-saphyr` passes a tagged value (`!tag value`) to this visitor as a map. It recognizes the visitor by
+        /// its type name, which must be `ContentVisitor` and contain `::private::de::`.
         pub(in crate::erased) enum Buffer {}
     }
 }
@@ -43,7 +45,7 @@ impl<T, E: Error> FormatPart<T, E> {
         FormatPart { part, error: None }
     }
 
-    /// Stores the format's error.
+    /// Stores the format's error, if any, and returns a [`Fault`] in its place.
     pub(super) fn keep<R>(&mut self, read: Result<R, E>) -> Result<R, Fault> {
         read.map_err(|error| {
             let fault = Fault::Format(error.to_string());
@@ -52,7 +54,7 @@ impl<T, E: Error> FormatPart<T, E> {
         })
     }
 
-    /// Turns the type's error into one of the format, or returns the stored one.
+    /// Converts a [`Fault`] to the format's error type, or returns the stored original error.
     fn release(self, read: Result<(), Fault>) -> Result<(), E> {
         read.map_err(|fault| fault.raise(self.error))
     }
@@ -78,7 +80,7 @@ impl<'a, 'de, M> ContentVisitor<'a, 'de, M> {
     }
 }
 
-/// Serde's defaults pass smaller numbers, characters and owned bytes to these methods.
+/// Serde's default methods forward smaller numbers, characters and owned bytes to the methods below.
 impl<'de, M> Visitor<'de> for ContentVisitor<'_, 'de, M> {
     type Value = ();
 

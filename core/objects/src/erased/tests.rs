@@ -1,4 +1,4 @@
-//! Compares values and errors with those of a direct call.
+//! Checks that type-erased deserialization gives the same values and errors as direct deserialization.
 #![allow(dead_code, reason = "values are only printed")]
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use super::read;
 use crate::object::{from_yaml, options};
 use crate::written::Whole;
 
-/// Has a field for every method of a deserializer.
+/// A type with a field for every `Deserializer` method.
 #[derive(Debug, Deserialize)]
 struct Everything {
     flag: Option<bool>,
@@ -130,7 +130,7 @@ const VALUES: [&str; 46] = [
     "{a: [",
 ];
 
-/// Every value for every key.
+/// Returns a YAML document for each combination of key and value.
 fn texts() -> impl Iterator<Item = String> {
     let deep = format!("{}{}", "[".repeat(70), "]".repeat(70));
     let values: Vec<String> = VALUES.iter().map(|value| (*value).to_owned()).chain([deep]).collect();
@@ -141,7 +141,7 @@ fn texts() -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn yaml_is_read_as_by_a_direct_call() {
+fn yaml_results_match_direct_deserialization() {
     let place = |read: &Result<Everything, Error>| read.as_ref().err().and_then(Error::location);
     let is_accepted = |text: String| {
         let direct = serde_saphyr::from_str_with_options::<Everything>(&text, options());
@@ -156,7 +156,7 @@ fn yaml_is_read_as_by_a_direct_call() {
 }
 
 #[test]
-fn json_is_read_as_by_a_direct_call() {
+fn json_results_match_direct_deserialization() {
     for value in texts().filter_map(|text| from_yaml::<Value>(&text).ok()) {
         let direct = Everything::deserialize(&value);
         let erased: serde_json::Result<Everything> = read(&value);

@@ -1,4 +1,4 @@
-//! Flannel's backends, and which paths they are here.
+//! Maps flannel's backends to Tartan's paths.
 
 use tartan_model::{Encryption, Mtu, Vni};
 
@@ -6,10 +6,10 @@ use super::keys::Keys;
 use super::{FlannelError, Word, mtu};
 use crate::network::VXLAN_PORT;
 
-/// What VXLAN takes of each packet in flannel, whatever the family.
+/// The VXLAN overhead in bytes that flannel subtracts from the MTU, for both IPv4 and IPv6.
 const OVERHEAD: u64 = 50;
 
-/// What a backend comes to.
+/// The ClusterNetwork settings that correspond to a flannel backend.
 pub(super) struct Backend {
     pub(super) paths: Vec<&'static str>,
     pub(super) vni: Vni,
@@ -30,7 +30,7 @@ const SETTINGS: [&str; 8] = [
     "ESPProposal",
 ];
 
-/// Backends without a counterpart, and why.
+/// Unsupported backends, each with its error message.
 const REFUSED: [(&str, &str); 6] = [
     ("extension", "custom commands are not supported; use \"host-gw\" or \"vxlan\", whichever is equivalent"),
     (
@@ -57,7 +57,7 @@ impl Backend {
         let Some(mut own) = keys.object("Backend")? else {
             let says = "not set: assuming vxlan, flannel's documented default (its code defaults to udp)";
             words.push(Word { key: "Backend", at: None, says: says.into() });
-            return Ok(Backend::usual(vec!["vxlan"]));
+            return Ok(Backend::with_paths(vec!["vxlan"]));
         };
         let backend = match own.text("Type")?.as_deref() {
             Some("vxlan") => Self::vxlan(&mut own, words)?,
@@ -65,7 +65,7 @@ impl Backend {
                 let says = "imported as path direct, which needs all nodes on one link. To reach nodes behind a \
                  router, add a fallback path, as in [direct, vxlan]";
                 own.word(words, "Type", says);
-                Self::usual(vec!["direct"])
+                Self::with_paths(vec!["direct"])
             }
             Some("ipip") => {
                 own.word(
@@ -73,7 +73,7 @@ impl Backend {
                     "Type",
                     "IPIP is not supported: VXLAN is used instead, with 30 more bytes per packet",
                 );
-                Self::usual(direct_if(own.flag("DirectRouting")?, "vxlan"))
+                Self::with_paths(direct_if(own.flag("DirectRouting")?, "vxlan"))
             }
             None | Some("") => {
                 own.word(words, "Backend", "Type is missing, although flannel requires it; assuming vxlan");
@@ -84,7 +84,7 @@ impl Backend {
                     let says = "ignored: to change the port of the userspace tunnel (8473), set sleeve_port in tartand.toml";
                     own.word(words, "Port", says);
                 }
-                Self::usual(vec!["sleeve"])
+                Self::with_paths(vec!["sleeve"])
             }
             Some("wireguard" | "ipsec") => Self::encrypted(&mut own, words),
             Some(other) => return Err(refused(&own, other)),
@@ -93,11 +93,12 @@ impl Backend {
         Ok(backend)
     }
 
-    fn usual(paths: Vec<&'static str>) -> Backend {
+    fn with_paths(paths: Vec<&'static str>) -> Backend {
         Backend { paths, vni: Vni::ONE, port: VXLAN_PORT, mtu: None, encryption: None }
     }
 
-    /// Keys come from one password here, and peers from the store.
+    /// Converts the backends `wireguard` and `ipsec`. Their settings are ignored, because Tartan derives keys from one
+    /// password and reads peers from the store.
     fn encrypted(own: &mut Keys<'_>, words: &mut Vec<Word>) -> Backend {
         let says =
             "encryption: required. Give every node the same password first: tartan encryption password";
@@ -107,11 +108,11 @@ impl Backend {
                 own.word(words, key, "ignored: Tartan does not need this key");
             }
         }
-        Backend { encryption: Some(Encryption::Required), ..Self::usual(vec!["vxlan"]) }
+        Backend { encryption: Some(Encryption::Required), ..Self::with_paths(vec!["vxlan"]) }
     }
 
     fn vxlan(own: &mut Keys<'_>, words: &mut Vec<Word>) -> Result<Backend, FlannelError> {
-        let mut backend = Self::usual(direct_if(own.flag("DirectRouting")?, "vxlan"));
+        let mut backend = Self::with_paths(direct_if(own.flag("DirectRouting")?, "vxlan"));
         if let Some(vni) = own.number("VNI")? {
             let vni = u32::try_from(vni).ok().and_then(|vni| Vni::try_from(vni).ok());
             let range = "the VXLAN network identifier must be from 1 to 16777215";

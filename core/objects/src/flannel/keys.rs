@@ -1,32 +1,33 @@
-//! The keys of a JSON object, as Go reads them: in any case, the last of several, null as if absent; and where they stand.
+//! Reads the keys of a JSON object as Go does, and tracks their positions. Keys are case-insensitive, the last
+//! duplicate wins, and `null` counts as absent.
 
 use serde_json::{Map, Value};
 
 use super::{FlannelError, Word, kind_of};
 
-/// An object's keys; those that were asked for are taken out.
+/// The unread keys of a JSON object. Reading a key removes it.
 #[derive(Debug)]
 pub(super) struct Keys<'a> {
     text: &'a str,
-    /// Where the object begins in the text.
+    /// The byte offset in `text` at which the object begins.
     from: usize,
-    /// What stands before each key, as in `Backend.`.
-    within: bool,
+    /// True if this is the nested `Backend` object, whose keys appear in messages with the prefix `Backend.`.
+    is_backend: bool,
     values: Map<String, Value>,
-    /// Where each key stood that was taken.
+    /// The byte offset of each key that has been read.
     taken: Vec<(&'static str, usize)>,
 }
 
 impl<'a> Keys<'a> {
-    /// The object that a text is.
+    /// Parses `text` as a JSON object.
     pub(super) fn read(text: &'a str) -> Result<Keys<'a>, FlannelError> {
         let value: Value = serde_json::from_str(text).map_err(|error| {
-            let said = error.to_string();
-            let reason = said.split(" at line ").next().unwrap_or_default().to_string();
+            let message = error.to_string();
+            let reason = message.split(" at line ").next().unwrap_or_default().to_string();
             FlannelError::Text { at: (error.line().max(1), error.column().max(1)), reason }
         })?;
         match value {
-            Value::Object(values) => Ok(Keys { text, from: 0, within: false, values, taken: Vec::new() }),
+            Value::Object(values) => Ok(Keys { text, from: 0, is_backend: false, values, taken: Vec::new() }),
             other => {
                 let reason = format!("expected an object with flannel's keys, found {}", kind_of(&other));
                 Err(FlannelError::Text { at: (1, 1), reason })
@@ -34,13 +35,13 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// Takes the object under a key.
+    /// Removes a key and returns the nested object that is its value.
     pub(super) fn object(&mut self, key: &'static str) -> Result<Option<Keys<'a>>, FlannelError> {
         match self.take(key) {
             None => Ok(None),
             Some(Value::Object(values)) => {
-                let from = self.place(key).unwrap_or(0);
-                Ok(Some(Keys { text: self.text, from, within: true, values, taken: Vec::new() }))
+                let from = self.offset(key).unwrap_or(0);
+                Ok(Some(Keys { text: self.text, from, is_backend: true, values, taken: Vec::new() }))
             }
             Some(other) => Err(self.wrong(key, format!("expected an object, found {}", kind_of(&other)))),
         }
@@ -73,39 +74,39 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// Whether a key is there; it is taken.
+    /// Removes a key, and returns true if it was present.
     pub(super) fn has(&mut self, key: &'static str) -> bool {
         self.take(key).is_some()
     }
 
-    /// Says something about a key.
+    /// Adds a note about a key, with the key's position.
     pub(super) fn word(&self, words: &mut Vec<Word>, key: &'static str, says: impl Into<String>) {
         words.push(Word {
             key: self.full(key),
-            at: self.place(key).map(|at| self.position(at)),
+            at: self.offset(key).map(|at| self.position(at)),
             says: says.into(),
         });
     }
 
-    /// Says of every key that was not asked for that nobody knows it.
+    /// Adds an "unknown key" note for each key that has not been read.
     pub(super) fn unknown(&self, words: &mut Vec<Word>) {
         for (key, _) in self.values.iter().filter(|(_, value)| !value.is_null()) {
             let at = find(self.text.get(self.from..).unwrap_or_default(), key)
                 .map(|at| self.position(self.from + at));
             let shown: String = key.chars().take(40).collect();
             let says = format!("{shown:?} is not a flannel key; ignored");
-            words.push(Word { key: if self.within { "Backend" } else { "key" }, at, says });
+            words.push(Word { key: if self.is_backend { "Backend" } else { "key" }, at, says });
         }
     }
 
-    /// The error that something is wrong with a key's value.
+    /// Returns the error for an invalid value of `key`.
     pub(super) fn wrong(&self, key: &'static str, reason: impl ToString) -> FlannelError {
         FlannelError::Text { at: self.at(key), reason: format!("{}: {}", self.full(key), reason.to_string()) }
     }
 
-    /// Line and column of a key, from 1.
+    /// Returns the line and column of a key, counted from 1.
     pub(super) fn at(&self, key: &'static str) -> (usize, usize) {
-        self.place(key).map_or((1, 1), |at| self.position(at))
+        self.offset(key).map_or((1, 1), |at| self.position(at))
     }
 
     fn take(&mut self, key: &'static str) -> Option<Value> {
@@ -120,7 +121,7 @@ impl<'a> Keys<'a> {
         found
     }
 
-    fn place(&self, key: &'static str) -> Option<usize> {
+    fn offset(&self, key: &'static str) -> Option<usize> {
         self.taken.iter().rev().find(|(taken, _)| *taken == key).map(|(_, at)| *at)
     }
 
@@ -131,7 +132,7 @@ impl<'a> Keys<'a> {
     }
 
     fn full(&self, key: &'static str) -> &'static str {
-        const WITHIN: [(&str, &str); 16] = [
+        const BACKEND_KEYS: [(&str, &str); 16] = [
             ("Type", "Backend.Type"),
             ("VNI", "Backend.VNI"),
             ("Port", "Backend.Port"),
@@ -149,12 +150,12 @@ impl<'a> Keys<'a> {
             ("UDPEncap", "Backend.UDPEncap"),
             ("ESPProposal", "Backend.ESPProposal"),
         ];
-        let known = WITHIN.iter().find(|(name, _)| self.within && *name == key);
+        let known = BACKEND_KEYS.iter().find(|(name, _)| self.is_backend && *name == key);
         known.map_or(key, |(_, full)| full)
     }
 }
 
-/// Where a key stands: its name in quotes, then a colon.
+/// Returns the byte offset of a key in JSON text: its quoted name, followed by a colon.
 fn find(text: &str, key: &str) -> Option<usize> {
     let quoted = serde_json::to_string(key).ok()?;
     let mut from = 0;

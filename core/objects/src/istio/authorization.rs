@@ -1,7 +1,7 @@
-//! AuthorizationPolicy of `security.istio.io`: who may call whom in a mesh.
+//! AuthorizationPolicy of `security.istio.io`: access control for requests in an Istio mesh.
 //!
-//! Istio's proxies judge these objects, too, and all that they say. So keys that are not judged here are kept as they are
-//! written, and nothing is refused because of them.
+//! Istio's proxies also evaluate these objects, and support all of their keys. Keys that Tartan does not evaluate are
+//! therefore stored unchanged, and never cause an object to be rejected.
 
 use std::collections::BTreeMap;
 
@@ -13,148 +13,135 @@ use crate::calico::{Checked, Mistake, NamespacedResource, kind, nets};
 use crate::meta::nullable;
 use crate::policy::MAX_RULES;
 
-/// How Go writes that something is so, and Istio reads it of an annotation (`strconv.ParseBool`).
+/// The values that turn the dry-run annotation on. Istio parses it with Go's `strconv.ParseBool`.
 const DRY_RUN: [&str; 6] = ["true", "True", "TRUE", "t", "T", "1"];
 
 kind!(AuthorizationPolicyKind { AuthorizationPolicy });
 
-/// An AuthorizationPolicy.
 pub type AuthorizationPolicy =
     NamespacedResource<AuthorizationPolicyKind, AuthorizationSpec, SecurityVersion>;
-/// What is written and not judged here, by key.
+/// Keys that Tartan stores but does not evaluate, with their values.
 pub type Others = BTreeMap<String, Value>;
 
-/// The version of its API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecurityVersion {
-    /// The first, also as it was called before Istio 1.22.
+    /// Also accepts `v1beta1`, the version's name before Istio 1.22.
     #[serde(rename = "security.istio.io/v1", alias = "security.istio.io/v1beta1")]
     V1,
 }
 
-/// What the policy says.
+/// The `spec` of an AuthorizationPolicy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WrittenSpec", into = "WrittenSpec")]
 pub struct AuthorizationSpec {
-    /// The labels of the pods that it is about, `selector.matchLabels`; without any, all of its namespace.
+    /// The labels of the selected pods (`selector.matchLabels`). If empty, all pods in the namespace are selected.
     pub selector: BTreeMap<String, String>,
-    /// The Gateways and Services that it is about instead.
+    /// The Gateways and Services that the policy applies to, as an alternative to `selector`.
     pub target_refs: Vec<TargetRef>,
-    /// What becomes of calls that a rule matches.
+    /// The action for requests that match a rule.
     pub action: AuthorizationAction,
-    /// The rules; without any, it matches no call.
+    /// A policy without rules matches no request.
     pub rules: Vec<AuthorizationRule>,
-    /// `provider`, and newer keys.
+    /// `provider`, and any keys that this release does not know.
     pub others: Others,
 }
 
-/// What becomes of calls that a policy matches.
+/// The action for requests that match a policy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum AuthorizationAction {
-    /// They may be. Where such a policy is about a pod, no other call may.
+    /// Allows the request. Once an `ALLOW` policy selects a pod, requests that match no such policy are denied.
     #[default]
     Allow,
-    /// They may not.
     Deny,
-    /// They are logged.
+    /// Logs the request.
     Audit,
-    /// Somebody else is asked.
+    /// Delegates the decision to an external authorizer.
     Custom,
 }
 
-/// An object that a policy is about.
+/// A reference to an object that a policy applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetRef {
-    /// The group of its API; empty for Kubernetes' first one.
+    /// The API group, which is empty for Kubernetes' core group.
     #[serde(default, deserialize_with = "nullable", skip_serializing_if = "String::is_empty")]
     pub group: String,
-    /// Its kind.
     pub kind: String,
-    /// Its name in the namespace of the policy.
+    /// The object's name in the policy's namespace.
     pub name: Name,
 }
 
-/// A rule. It matches calls that fit one of `from`, one of `to` and all of `when`; an empty list fits all calls.
+/// A rule. A request must match one entry of `from`, one entry of `to`, and all entries of `when`. An empty list
+/// matches all requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuthorizationRule {
-    /// Who calls.
     #[serde(with = "sources", skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<Source>,
-    /// What is called.
     #[serde(with = "operations", skip_serializing_if = "Vec::is_empty")]
     pub to: Vec<Operation>,
-    /// Conditions on headers, tokens and the like.
+    /// Conditions on headers, tokens and other request attributes.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub when: Vec<Value>,
-    /// Newer keys.
+    /// Keys that this release does not know.
     #[serde(flatten)]
     pub others: Others,
 }
 
-/// Who calls. All that is written has to fit, and of each list one. Texts may have a `*` at one end.
+/// Conditions on the client. Every field that is set must match: one entry of a list, and no entry of a `not_` list.
+/// Strings may have a `*` wildcard at one end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Source {
-    /// What certificates say, as `cluster.local/ns/NAMESPACE/sa/ACCOUNT`.
+    /// Identities in the client's certificate, as `cluster.local/ns/NAMESPACE/sa/ACCOUNT`.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub principals: Vec<String>,
-    /// What they do not say.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub not_principals: Vec<String>,
     /// Service accounts, as `NAMESPACE/ACCOUNT`, or `ACCOUNT` in the policy's namespace.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub service_accounts: Vec<String>,
-    /// Not these.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub not_service_accounts: Vec<String>,
-    /// Namespaces.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub namespaces: Vec<String>,
-    /// Not these.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub not_namespaces: Vec<String>,
-    /// The ranges of its address.
+    /// Ranges for the client's IP address.
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     pub ip_blocks: Vec<Cidr>,
-    /// Not these.
     #[serde(deserialize_with = "nets", skip_serializing_if = "Vec::is_empty")]
     pub not_ip_blocks: Vec<Cidr>,
-    /// What is known by tokens or headers only, and newer keys.
+    /// Conditions that depend on tokens or headers, and keys that this release does not know.
     #[serde(flatten)]
     pub others: Others,
 }
 
-/// What is called. All that is written has to fit, and of each list one. Texts may have a `*` at one end.
+/// Conditions on the request. Every field that is set must match: one entry of a list, and no entry of a `not_` list.
+/// Strings may have a `*` wildcard at one end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Operation {
-    /// Hosts, in any case.
+    /// Host names, which are matched case-insensitively.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
-    /// Not these.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub not_hosts: Vec<String>,
-    /// Methods.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub methods: Vec<String>,
-    /// Not these.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub not_methods: Vec<String>,
-    /// Paths, in which `{*}` and `{**}` may stand for segments.
+    /// Request paths, in which `{*}` matches one segment and `{**}` matches one or more.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<String>,
-    /// Not these.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub not_paths: Vec<String>,
-    /// Ports of the pod.
+    /// Destination ports on the pod.
     #[serde(with = "ports", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
-    /// Not these.
     #[serde(with = "ports", skip_serializing_if = "Vec::is_empty")]
     pub not_ports: Vec<u16>,
-    /// Newer keys.
+    /// Keys that this release does not know.
     #[serde(flatten)]
     pub others: Others,
 }
@@ -164,7 +151,7 @@ pub struct Operation {
 struct WrittenSpec {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "WorkloadSelector::is_empty")]
     selector: WorkloadSelector,
-    /// As it was before there were lists of them.
+    /// The older, singular form of `targetRefs`.
     #[serde(skip_serializing)]
     target_ref: Option<TargetRef>,
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
@@ -211,7 +198,7 @@ impl From<AuthorizationSpec> for WrittenSpec {
     }
 }
 
-/// Defines how a list is written whose elements each stand below a key.
+/// Defines a serde module for a list whose elements are each wrapped in a key, as in `[{source: {...}}]`.
 macro_rules! below_key {
     ($module:ident, $key:ident: $type:ident) => {
         mod $module {
@@ -240,7 +227,7 @@ macro_rules! below_key {
 below_key!(sources, source: Source);
 below_key!(operations, operation: Operation);
 
-/// Ports, which are written as text.
+/// A serde module for port numbers, which Istio writes as strings.
 mod ports {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -260,7 +247,7 @@ mod ports {
 }
 
 impl AuthorizationPolicy {
-    /// Whether it is in force: Istio may be told to log only what it would do.
+    /// Returns false if the dry-run annotation is set, so that Istio only logs the policy's decisions.
     pub fn is_enforced(&self) -> bool {
         let dry_run = self.metadata.annotations.istio_dry_run.as_deref();
         !dry_run.is_some_and(|dry_run| DRY_RUN.contains(&dry_run))
@@ -268,7 +255,7 @@ impl AuthorizationPolicy {
 }
 
 impl AuthorizationRule {
-    /// Returns what Istio refuses, too.
+    /// Returns the reason why the rule is invalid, if any. Istio rejects such rules too.
     pub(crate) fn mistake(&self) -> Option<&'static str> {
         if self.from.contains(&Source::default()) {
             Some("a source must not be empty; omit `from` to match all clients")
@@ -320,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_a_policy_says_is_kept() {
+    fn all_keys_of_a_policy_are_preserved() {
         let principals = ["cluster.local/ns/shop/sa/frontend"];
         let source = json!({"principals": principals, "remoteIpBlocks": ["10.0.0.0/8"]});
         let operation = json!({"methods": ["GET"], "paths": ["/api*"], "ports": ["8080", 8081]});
@@ -344,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_may_say_nothing_and_name_its_targets_in_two_ways() {
+    fn empty_specs_and_both_forms_of_target_ref_are_accepted() {
         assert_eq!(spec(&json!({})), AuthorizationSpec::default());
         let nothing = json!({"selector": null, "action": null, "rules": null});
         assert_eq!(spec(&nothing), AuthorizationSpec::default());
@@ -355,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_may_be_there_to_be_tried() {
+    fn a_dry_run_policy_is_not_enforced() {
         let is_enforced = |annotations: Value| {
             let metadata = json!({"name": "web", "annotations": annotations});
             let version = "security.istio.io/v1beta1";
@@ -369,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_mean_nothing_are_refused() {
+    fn invalid_values_are_rejected() {
         for wrong in [
             json!({"action": "allow"}),
             json!({"rules": [{"from": [{}]}]}),

@@ -1,4 +1,4 @@
-//! Changes of labels as people type them.
+//! Label changes in the syntax of the command line.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,25 +10,23 @@ use super::{LabelError, LabelKey, LabelValue, Labels};
 /// A label that is set or removed, written `key=value` or `key-`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabelChange {
-    /// The label.
     pub key: LabelKey,
-    /// Its new value; None if it is removed.
+    /// The new value, or `None` to remove the label.
     pub value: Option<LabelValue>,
 }
 
-/// A text that is no change of a label.
+/// The error for a string that is not a valid label change.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NoChange {
-    /// Neither form.
     #[error("write KEY=VALUE to set a label, as in app=web, or KEY- to remove it")]
     Form,
-    /// No label.
+    /// The key or the value is invalid.
     #[error(transparent)]
     Label(#[from] LabelError),
 }
 
 impl LabelChange {
-    /// Makes the change. Other labels stay.
+    /// Sets or removes the label, and leaves other labels unchanged.
     pub fn apply(&self, labels: &mut Labels) {
         match &self.value {
             Some(value) => drop(labels.insert(self.key.clone(), value.clone())),
@@ -63,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_sets_a_label_or_takes_it_away() {
+    fn a_change_sets_or_removes_a_label() {
         for text in ["app=web", "app=", "example.com/tier-", "a-b-"] {
             assert_eq!(text.parse::<LabelChange>().unwrap().to_string(), text);
         }

@@ -9,9 +9,10 @@ use tartan_model::NotServed;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "Written")]
 pub enum FastPath {
-    /// Each node uses the cache if it can.
+    /// Each node uses the flow cache if it can.
     Auto,
-    /// All packets take the kernel's path. This is the meaning of a network that was stored without the setting.
+    /// All packets take the kernel's normal forwarding path. This is the default for a network that was stored without
+    /// the setting.
     #[default]
     Off,
 }

@@ -6,11 +6,9 @@ use tartan_model::{NetworkName, ObjectName};
 use crate::meta::CommonMeta;
 use crate::written::Ignored;
 
-/// An object's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WrittenMetadata")]
 pub struct Metadata {
-    /// Its name.
     pub name: NetworkName,
 }
 

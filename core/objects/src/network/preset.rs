@@ -1,21 +1,21 @@
-//! Presets: a ClusterNetwork's defaults by a known name.
+//! Presets: named sets of defaults for a ClusterNetwork.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Attachment, Family, NotServed, Path};
 
 use super::{Encryption, Fabric};
 
-/// A cluster configuration by a known name.
+/// A named set of defaults, modeled on the network plugin of that name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", try_from = "String")]
 pub enum Preset {
-    /// An L3 overlay, one block of addresses a node, bridged pods, no policy.
+    /// A layer 3 overlay with one address block per node, bridged pods and no network policy.
     Flannel,
-    /// The same overlay with routed pods and policy.
+    /// Flannel's overlay with routed pods and network policy.
     Canal,
-    /// No overlay: routes that the nodes tell each other by BGP, routed pods and policy.
+    /// BGP routing without an overlay, with routed pods and network policy.
     Calico,
-    /// One Ethernet segment over all nodes, encrypted, with policy.
+    /// One encrypted Ethernet segment that spans all nodes, with network policy.
     Weave,
 }
 
@@ -56,7 +56,7 @@ impl Preset {
         }
     }
 
-    /// The range that pods get addresses from unless the network names others.
+    /// Returns the default address range for pods.
     pub(super) const fn pool(self) -> &'static str {
         match self {
             Preset::Flannel | Preset::Canal | Preset::Calico => "10.244.0.0/16",
@@ -64,7 +64,7 @@ impl Preset {
         }
     }
 
-    /// The prefix length of a pool's blocks; None for what [`tartan_model::Pool::new`] takes by itself.
+    /// Returns the default prefix length of a pool's blocks, or `None` to let [`tartan_model::Pool::new`] choose.
     pub const fn block_size(self, family: Family) -> Option<u8> {
         match (self, family) {
             (Preset::Flannel | Preset::Canal | Preset::Weave, _) => None,

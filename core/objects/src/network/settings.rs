@@ -1,4 +1,4 @@
-//! The keys that a Kubernetes manifest names for the ClusterNetwork, as opposed to the defaults of all others.
+//! The ClusterNetwork settings that a Kubernetes manifest sets explicitly, as opposed to defaults.
 
 use std::collections::BTreeMap;
 
@@ -46,11 +46,11 @@ impl Settings {
         spec.into()
     }
 
-    /// Returns a network with these settings in place of its own, and with the block sizes that it had. The result may not be
-    /// valid as a whole.
+    /// Returns a copy of `network` with these settings applied, keeping its block sizes. The combined settings are not
+    /// validated.
     ///
     /// # Errors
-    /// Fails if a key or a value is wrong.
+    /// Fails if a key is unknown or a value is invalid.
     pub fn applied_to(&self, network: &ClusterNetwork) -> Result<ClusterNetwork, String> {
         let mut all = Settings::of(&serde_json::to_value(network).map_err(|error| error.to_string())?);
         all.0.extend(self.0.clone());
@@ -60,18 +60,18 @@ impl Settings {
         Ok(changed)
     }
 
-    /// Returns the settings that have to be written so that the network means all of them.
+    /// Returns the subset of these settings that must be written to `network` so that all of them are in effect.
     #[must_use]
     pub fn missing_in(&self, network: &ClusterNetwork) -> Settings {
         let mut missing = self.changing(network);
-        // Another preset changes the defaults that the other settings agreed with.
+        // Changing the preset changes the defaults, so settings that matched the old defaults may now be needed too.
         if let Ok(changed) = missing.applied_to(network) {
             missing.0.extend(self.changing(&changed).0);
         }
         missing
     }
 
-    /// Returns the settings that would each change the meaning of a network.
+    /// Returns the settings that would change the resolved network if each were applied alone.
     fn changing(&self, network: &ClusterNetwork) -> Settings {
         let meaning = network.resolve();
         let changes = |(key, value): &(String, Value)| {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_settings_that_change_the_meaning_are_missing() {
+    fn only_settings_that_change_the_network_are_reported_missing() {
         let pools = json!([{"cidr": "10.1.0.0/16", "blockSize": 25}]);
         let spec = json!({"preset": "canal", "pools": pools, "egressToNode": "policy", "vxlan": {"vni": 7}});
         let network = json!({

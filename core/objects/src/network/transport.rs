@@ -1,4 +1,5 @@
-//! The settings of a ClusterNetwork that a store keeps under separate keys, because its oldest agents would reject them.
+//! The ClusterNetwork settings that are stored under separate keys, because the oldest agents that can use the store
+//! would reject them.
 
 use serde::{Deserialize, Serialize};
 use tartan_model::{Encryption, Feature, Path};
@@ -8,9 +9,8 @@ use super::{EgressToNode, FastPath, Network, NodeSourceAddress, Spec};
 /// The settings that were taken out of a ClusterNetwork. Each field has its own key in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SeparateSettings {
-    /// `spec.egressToNode`.
     pub egress_to_node: Option<EgressToNode>,
-    /// All other settings.
+    /// All separately stored settings except `egressToNode`.
     pub transport: Option<Transport>,
 }
 
@@ -21,7 +21,7 @@ macro_rules! newer_settings {
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, rename_all = "camelCase")]
         pub struct Transport {
-            /// All of `spec.paths`, if one of them uses the sleeve.
+            /// The complete `spec.paths`, if a path uses the sleeve (the userspace UDP tunnel).
             #[serde(skip_serializing_if = "Option::is_none")]
             pub paths: Option<Vec<Path>>,
             /// `spec.encryption`, unless it is off.
@@ -55,7 +55,7 @@ macro_rules! newer_settings {
                 }
             }
 
-            /// Puts the settings back into the `spec` that they were taken from.
+            /// Restores the settings to the `spec` that they were taken from.
             pub fn put_into(self, spec: &mut Spec) {
                 spec.egress_to_node = self.egress_to_node.or(spec.egress_to_node);
                 let Some(transport) = self.transport else { return };
@@ -68,7 +68,8 @@ macro_rules! newer_settings {
         }
 
         impl Transport {
-            /// Returns the network with these settings. If an agent of release 0.1.0 has changed its paths since, they stay.
+            /// Applies these settings to the network. Keeps the network's paths if an agent of release 0.1.0 has
+            /// changed them since the settings were stored.
             #[must_use]
             pub fn complete(&self, network: Network) -> Network {
                 let paths = self.paths.clone().filter(|_| self.kernel_paths().is_none_or(|it| it == network.paths));
@@ -130,7 +131,7 @@ mod tests {
         let separate = SeparateSettings::take_from(&mut network, 0);
         network.paths = Some(vec![Path::Direct]);
         separate.put_into(&mut network);
-        assert_eq!(network.paths, Some(vec![Path::Direct]), "an agent of that release has changed them");
+        assert_eq!(network.paths, Some(vec![Path::Direct]), "a 0.1.0 agent has changed the paths");
         let usual = json!({"paths": ["direct", "vxlan"], "encryption": "off"});
         let mut network = spec(usual.clone());
         assert_eq!(SeparateSettings::take_from(&mut network, 0), SeparateSettings::default());

@@ -7,7 +7,6 @@ use crate::calico::Checked;
 
 /// The Rust type of one kind of object.
 pub trait ObjectType {
-    /// The kind of its objects.
     const KIND: ObjectKind;
 
     /// Returns the object as this type, or `None` if it is of another kind.
@@ -25,7 +24,7 @@ macro_rules! object_kinds {
         general { $($(#[$doc:meta])* $variant:ident($type:ty) $info:tt)* }
         policy { $($(#[$policy_doc:meta])* $policy:ident($policy_type:ty) $policy_info:tt)* }
     ) => {
-        /// A kind of object. As text it is the kind's name, followed by the API group for Calico's NetworkPolicy.
+        /// A kind of object. Its string form is the kind's name, followed by the API group for Calico's NetworkPolicy.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
         #[serde(try_from = "String", into = "String")]
         pub enum ObjectKind {
@@ -76,7 +75,6 @@ macro_rules! object_kinds {
         }
 
         impl Object {
-            /// Returns the object's kind.
             pub fn kind(&self) -> ObjectKind {
                 match self {
                     $(Object::$variant(_) => ObjectKind::$variant,)*
@@ -107,7 +105,6 @@ macro_rules! object_kinds {
         }
 
         impl PolicyObject {
-            /// Returns the object's kind.
             pub fn kind(&self) -> PolicyObjectKind {
                 match self { $(PolicyObject::$policy(_) => PolicyObjectKind::$policy,)* }
             }
@@ -117,12 +114,11 @@ macro_rules! object_kinds {
                 match self { $(PolicyObject::$policy(object) => object.metadata.object_name(),)* }
             }
 
-            /// Returns the object's labels.
             pub fn labels(&self) -> &crate::label::Labels {
                 match self { $(PolicyObject::$policy(object) => &object.metadata.labels,)* }
             }
 
-            /// Changes the object's name. Its namespace stays the same.
+            /// Changes the object's name, and keeps its namespace.
             pub fn rename(&mut self, name: tartan_model::Name) {
                 match self { $(PolicyObject::$policy(object) => object.metadata.name = name,)* }
             }

@@ -6,10 +6,9 @@ use tartan_model::{Name, NetworkName, ObjectName};
 
 use super::{Object, ObjectKind};
 
-/// Identifies an object. As text it is the object's key in key-value stores, such as `policy/shop/web`.
+/// Identifies an object. Its string form is the object's key in key-value stores, such as `policy/shop/web`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectKey {
-    /// The object's kind.
     pub kind: ObjectKind,
     /// The object's name. It has a namespace if the kind is namespaced.
     pub name: ObjectName,

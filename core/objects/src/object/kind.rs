@@ -14,89 +14,91 @@ const CALICO_STORED: &str = "crd.projectcalico.org";
 
 /// One row of the table of kinds.
 pub(super) struct KindInfo {
-    /// The value of `kind` in its objects.
+    /// The value of the objects' `kind` field.
     pub(super) name: &'static str,
     pub(super) api_version: &'static str,
     /// The resource name in the URLs of an API server.
     pub(super) plural: &'static str,
-    /// The start of its keys in key-value stores.
+    /// The prefix of the objects' keys in key-value stores.
     pub(super) prefix: &'static str,
     pub(super) is_namespaced: bool,
     /// The value of [`tartan_model::KNOWN_KINDS`] in the first release that had this kind.
     pub(super) generation: u32,
-    /// Its names on the command line: singular, plural, then abbreviations.
+    /// The kind's names on the command line: singular, plural, then abbreviations.
     pub(super) words: &'static [&'static str],
 }
 
-/// A text that is no kind of objects.
+/// The error for a string that names no supported object kind.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{0:?} is not an object kind that this release supports")]
 pub struct NoKind(String);
 
 impl ObjectKind {
-    /// The kind that a word on the command line means: its name, its plural or what kubectl shortens it to, in any case, also
-    /// with a dot and the group behind it.
+    /// Returns the kind for a command-line word: a name, plural or kubectl abbreviation, optionally followed by a dot
+    /// and the API group. Case is ignored.
     pub fn from_word(word: &str) -> Option<ObjectKind> {
         let word = word.to_ascii_lowercase();
         let has = |kind: &ObjectKind, word: &str| kind.words().contains(&word);
         let with_group = || {
             let (word, group) = word.split_once('.')?;
-            let is_it = |kind: &ObjectKind| kind.is_of(group) && (has(kind, word) || kind.is_called(word));
+            let is_it =
+                |kind: &ObjectKind| kind.is_in_group(group) && (has(kind, word) || kind.has_name(word));
             ObjectKind::ALL.into_iter().find(is_it)
         };
         ObjectKind::ALL.into_iter().find(|kind| has(kind, &word)).or_else(with_group)
     }
 
-    /// The kind of an object by its `apiVersion`, as far as it names one, and its `kind`. Kinds of other groups are none, though
-    /// they may have the same names.
+    /// Returns the kind for an object's `apiVersion` (if given) and `kind`. Returns `None` for a kind of another API
+    /// group, even if its name is known.
     pub fn of(api_version: Option<&str>, kind: &str) -> Option<ObjectKind> {
         let group = api_version.map(group);
-        let is_of_group = |known: &ObjectKind| group.is_none_or(|group| known.is_of(group));
-        ObjectKind::ALL.into_iter().find(|known| known.name() == kind && is_of_group(known))
+        let is_in_given_group = |known: &ObjectKind| group.is_none_or(|group| known.is_in_group(group));
+        ObjectKind::ALL.into_iter().find(|known| known.name() == kind && is_in_given_group(known))
     }
 
-    /// Returns its names on the command line: singular, plural, then abbreviations.
+    /// Returns the kind's names on the command line: singular, plural, then abbreviations.
     pub const fn words(self) -> &'static [&'static str] {
         self.info().words
     }
 
-    /// Returns true if its objects belong to a namespace.
+    /// Returns true if objects of this kind belong to a namespace.
     pub const fn is_namespaced(self) -> bool {
         self.info().is_namespaced
     }
 
-    /// Returns the value of `kind` in its objects.
+    /// Returns the value of the objects' `kind` field.
     pub const fn name(self) -> &'static str {
         self.info().name
     }
 
-    /// Returns the value of `apiVersion` in its objects.
+    /// Returns the value of the objects' `apiVersion` field.
     pub const fn api_version(self) -> &'static str {
         self.info().api_version
     }
 
-    /// Returns its resource name in the URLs of an API server.
+    /// Returns the kind's resource name in the URLs of an API server.
     pub const fn plural(self) -> &'static str {
         self.info().plural
     }
 
-    /// Returns the start of its keys in key-value stores.
+    /// Returns the prefix of the objects' keys in key-value stores.
     pub const fn prefix(self) -> &'static str {
         self.info().prefix
     }
 
-    /// Returns the generation that introduced it. Agents that publish a lower generation ignore its objects.
+    /// Returns the value of [`tartan_model::KNOWN_KINDS`] in the first release that had this kind. Agents that publish
+    /// a lower value ignore objects of this kind.
     pub const fn generation(self) -> u32 {
         self.info().generation
     }
 
-    fn is_of(self, other: &str) -> bool {
+    fn is_in_group(self, other: &str) -> bool {
         let own = group(self.api_version());
         own == other || own == group(CALICO) && other == CALICO_STORED
     }
 
-    /// Whether it has this name in its group, in lower case, as one or as many.
-    fn is_called(self, word: &str) -> bool {
+    /// Returns true if the lowercase `word` is the kind's name or plural within its API group.
+    fn has_name(self, word: &str) -> bool {
         self.plural() == word || self.name().eq_ignore_ascii_case(word)
     }
 }
@@ -108,23 +110,23 @@ impl From<PolicyObjectKind> for ObjectKind {
 }
 
 impl PolicyObjectKind {
-    /// Returns the value of `kind` in its objects.
+    /// Returns the value of the objects' `kind` field.
     pub const fn kind(self) -> &'static str {
         ObjectKind::Policy(self).name()
     }
 
-    /// Returns the value of `apiVersion` in its objects.
+    /// Returns the value of the objects' `apiVersion` field.
     pub const fn api_version(self) -> &'static str {
         ObjectKind::Policy(self).api_version()
     }
 
-    /// Returns true if its objects belong to a namespace.
+    /// Returns true if objects of this kind belong to a namespace.
     pub const fn is_namespaced(self) -> bool {
         ObjectKind::Policy(self).is_namespaced()
     }
 }
 
-/// The group of an API version; empty for Kubernetes' first one.
+/// Returns the group part of an API version, which is empty for Kubernetes' core group.
 fn group(api_version: &str) -> &str {
     api_version.split_once('/').map_or("", |(group, _)| group)
 }
@@ -169,14 +171,14 @@ mod tests {
     fn no_two_kinds_share_a_word_or_a_prefix() {
         let words: Vec<&str> = ObjectKind::ALL.iter().flat_map(|kind| kind.words()).copied().collect();
         assert_eq!(words.iter().collect::<BTreeSet<_>>().len(), words.len());
-        assert!(ObjectKind::ALL.iter().all(|kind| kind.words().len() > 1), "there is a plural");
+        assert!(ObjectKind::ALL.iter().all(|kind| kind.words().len() > 1), "every kind has a plural");
         let prefixes: BTreeSet<&str> = ObjectKind::ALL.iter().map(|kind| kind.prefix()).collect();
         assert_eq!(prefixes.len(), ObjectKind::ALL.len());
         assert!(prefixes.iter().all(|prefix| prefix.ends_with('/')));
     }
 
     #[test]
-    fn every_kind_is_told_from_all_others() {
+    fn every_kind_is_found_by_its_names() {
         let kinds = PolicyObjectKind::ALL.map(ObjectKind::Policy);
         assert!(kinds.iter().all(|kind| ObjectKind::ALL.contains(kind)));
         for kind in ObjectKind::ALL {
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn two_groups_have_a_network_policy() {
+    fn the_api_group_distinguishes_kinds_with_the_same_name() {
         let calicos = Some(ObjectKind::Policy(PolicyObjectKind::CalicoNetworkPolicy));
         let kubernetes = Some(ObjectKind::NetworkPolicy);
         for (version, expected) in [
@@ -210,6 +212,6 @@ mod tests {
             assert_eq!(ObjectKind::from_word(word), expected, "{word}");
         }
         assert_eq!(ObjectKind::of(Some("serving.knative.dev/v1"), "Service"), None);
-        assert_eq!(ObjectKind::of(Some("v1"), "Node"), None, "that one is Kubernetes' own");
+        assert_eq!(ObjectKind::of(Some("v1"), "Node"), None, "Kubernetes' Node is not Calico's Node");
     }
 }

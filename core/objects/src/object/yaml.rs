@@ -1,4 +1,4 @@
-//! Reads YAML as Kubernetes does, and words the parser's errors for people.
+//! Parses YAML as Kubernetes does, and rewrites the parser's error messages for users.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::erased::{AnySeed, read_by};
 
-/// How YAML is read: as Kubernetes does, to which `0120` is 80, and text what only looks like a number.
+/// Returns parser options that match Kubernetes: `0120` is octal for 80, and non-finite floats such as `1e999` are
+/// strings.
 pub fn options() -> serde_saphyr::Options {
     serde_saphyr::options! {
         with_snippet: false,
@@ -25,7 +26,8 @@ pub fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, serde_saphyr::Err
     read_by(|seed| parse(text, seed))
 }
 
-/// Runs the parser. It is compiled here, and not for every `T` of [`from_yaml`].
+/// Runs the YAML parser. This function is not generic, so the parser is compiled once and not for every `T` of
+/// [`from_yaml`].
 fn parse<'de>(text: &'de str, seed: AnySeed<'_, 'de>) -> Result<(), serde_saphyr::Error> {
     serde_saphyr::with_deserializer_from_str_with_options(text, options_for(text), |from| {
         seed.deserialize(from)
@@ -34,7 +36,8 @@ fn parse<'de>(text: &'de str, seed: AnySeed<'_, 'de>) -> Result<(), serde_saphyr
 
 fn options_for(text: &str) -> serde_saphyr::Options {
     let mut options = options();
-    // The parser's own limits are for what aliases repeat. A list of a thousand pods has more, but never more than it has bytes.
+    // The parser's default limits guard against alias expansion, but a list of a thousand pods also exceeds them.
+    // Without aliases, a document never has more YAML nodes than bytes.
     if let Some(budget) = &mut options.budget {
         budget.max_nodes = budget.max_nodes.max(text.len());
         budget.max_events = budget.max_events.max(2 * text.len());
@@ -42,19 +45,20 @@ fn options_for(text: &str) -> serde_saphyr::Options {
     options
 }
 
-/// Limits what aliases repeat in all documents together. The parser's own limit holds for one document at a time.
+/// Limits the expansion of YAML aliases across all documents. The parser's own limit applies to each document
+/// separately.
 #[derive(Debug, Clone, Default)]
 pub struct AliasBudget(Rc<Cell<usize>>);
 
 impl AliasBudget {
-    /// How many values aliases may add, beyond one for each byte of text.
+    /// Maximum number of values that aliases may add, beyond one value per byte of input.
     const VALUES: usize = 250_000;
-    /// This many bytes of repeated text count as one value.
+    /// The number of bytes of expanded strings that count as one value.
     const BYTES_PER_VALUE: usize = 256;
     /// The error message for when the budget is used up.
     pub const EXCEEDED: &str = "input too large: YAML aliases expand to too much data";
 
-    /// Charges a document to the budget, which clones share. Returns whether it may be read.
+    /// Charges a document to the budget, which clones share. Returns false if the budget is exceeded.
     pub fn admits(&self, text: &str) -> bool {
         if !text.contains('&') || !text.contains('*') {
             return true;
@@ -72,12 +76,12 @@ impl AliasBudget {
     }
 }
 
-/// Names no place: the parser may report the line before.
+/// Avoids saying "this line", because the parser may report the previous line.
 const TAB: &str = "a line is indented with a tab; use spaces";
 
 const NO_DNS_NAMES: &str = "rules by DNS name are not supported yet; list the addresses in `nets`";
 
-/// What the parser says in words of its own library, by how it begins, and what a person is told instead.
+/// Prefixes of the parser's error messages, each with the replacement that users see.
 const REASONS: [(&str, &str); 24] = [
     ("unknown field `domains`", NO_DNS_NAMES),
     ("unknown field `allowedEgressDomains`", NO_DNS_NAMES),
@@ -108,14 +112,14 @@ const REASONS: [(&str, &str); 24] = [
     ("recursion limit", "input too large: it is nested too deeply"),
 ];
 
-/// The parser's message in plain words, without the position that it repeats.
+/// Rewrites a parser error message in plain words, and removes the line and column from it.
 pub fn reason(message: &str) -> String {
     let first = message.lines().next().unwrap_or_default();
     let first = first.split(" at line ").next().unwrap_or(first).trim_start_matches("error: ");
-    let said = first.split(", set DuplicateKeyPolicy").next().unwrap_or(first);
-    if let Some((_, expected)) = said.split_once("invalid type: unit value, expected ") {
+    let summary = first.split(", set DuplicateKeyPolicy").next().unwrap_or(first);
+    if let Some((_, expected)) = summary.split_once("invalid type: unit value, expected ") {
         return format!("the value is missing; expected {expected}");
     }
-    let known = REASONS.iter().find(|(begins, _)| said.starts_with(begins));
-    known.map_or(said, |(_, instead)| instead).to_string()
+    let known = REASONS.iter().find(|(begins, _)| summary.starts_with(begins));
+    known.map_or(summary, |(_, replacement)| replacement).to_string()
 }

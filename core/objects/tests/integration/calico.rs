@@ -1,10 +1,10 @@
-//! Calico's objects: what is read of them, what is refused and where, and what is only warned of.
+//! Tests the parsing of Calico's BGP and IPAM objects: accepted input, errors with their positions, and warnings.
 
 use tartan_model::{Path, PoolAccess};
 use tartan_objects::calico::{CommunityValue, IpPool, NextHopMode, warnings};
 use tartan_objects::object::{Object, ObjectKind, parse};
 
-/// The text of an object whose first key below `spec` stands in line 5.
+/// Returns an object as YAML. The first key of its `spec` is on line 5.
 fn text(kind: &str, name: &str, spec: &str) -> String {
     format!("apiVersion: projectcalico.org/v3\nkind: {kind}\nmetadata: {{name: {name}}}\nspec:\n{spec}\n")
 }
@@ -18,7 +18,7 @@ fn assert_refused(kind: &str, name: &str, cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn mistakes_in_peers_have_a_place() {
+fn bgp_peer_errors_have_a_position() {
     assert_refused(
         "BGPPeer",
         "rack1",
@@ -45,7 +45,7 @@ fn mistakes_in_peers_have_a_place() {
 }
 
 #[test]
-fn mistakes_in_configurations_and_filters_have_a_place() {
+fn bgp_configuration_and_filter_errors_have_a_position() {
     assert_refused(
         "BGPConfiguration",
         "other",
@@ -90,7 +90,7 @@ fn mistakes_in_configurations_and_filters_have_a_place() {
 }
 
 #[test]
-fn mistakes_in_pools_have_a_place() {
+fn pool_errors_have_a_position() {
     assert_refused(
         "IPPool",
         "pods",
@@ -137,7 +137,7 @@ fn a_pool_has_calicos_defaults() {
 }
 
 #[test]
-fn a_pool_may_be_for_some_pods() {
+fn a_pool_can_be_restricted_to_some_pods() {
     let access = |spec: &str| {
         let spec = pool(&format!("  cidr: 10.7.0.0/16\n  {spec}")).spec;
         [true, false].map(|is_selected| spec.access(is_selected))
@@ -150,7 +150,7 @@ fn a_pool_may_be_for_some_pods() {
 }
 
 #[test]
-fn a_pool_for_services_or_tunnels_is_none_for_pods() {
+fn a_pool_for_services_or_tunnels_is_not_for_pods() {
     let spec = |uses: &str| pool(&format!("  cidr: 10.7.0.0/16\n  allowedUses: [{uses}]")).spec;
     assert!(spec("Workload, Tunnel").is_for_pods() && !spec("LoadBalancer").is_for_pods());
     let remarks = |rest: &str| {
@@ -169,7 +169,7 @@ fn a_pool_for_services_or_tunnels_is_none_for_pods() {
 }
 
 #[test]
-fn keys_without_effect_are_warned_of() {
+fn keys_without_effect_cause_a_warning() {
     let spec =
         "  logSeverityScreen: Debug\n  listenPort: 179\n  bindMode: NodeIP\n  nodeToNodeMeshEnabled: true";
     let text = text("BGPConfiguration", "default", spec);
@@ -290,7 +290,7 @@ spec:
 "#;
 
 #[test]
-fn whole_objects_of_a_cluster_are_taken() {
+fn objects_exported_from_a_cluster_are_accepted() {
     let objects = parse("c.yaml", CLUSTER).unwrap();
     let names: Vec<String> =
         objects.iter().map(|object| format!("{} {}", object.kind(), object.name())).collect();

@@ -1,4 +1,4 @@
-//! Flannel's configurations, what becomes of them, and what is said about them: one golden text.
+//! Tests the import of flannel configurations. One snapshot has the resulting networks, notes and errors.
 
 use std::fmt::Write;
 
@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use tartan_objects::flannel::{MAX_CONF, import, within};
 use tartan_objects::object::parse;
 
-/// What is printed for a configuration: the network on the standard output, words and errors on the other.
-fn told(text: &str) -> String {
+/// Returns the output of an import: notes and errors (prefixed with `!`), followed by the network as YAML.
+fn output(text: &str) -> String {
     let mut out = String::new();
     match import(text, &"default".parse().unwrap()) {
         Ok(imported) => {
@@ -25,9 +25,9 @@ fn told(text: &str) -> String {
 }
 
 const CASES: [&str; 47] = [
-    // As the manifest has it.
+    // The configuration from flannel's manifest.
     "{\n  \"Network\": \"10.244.0.0/16\",\n  \"EnableNFTables\": false,\n  \"Backend\": {\n    \"Type\": \"vxlan\"\n  }\n}",
-    // As the documentation has it.
+    // The example from flannel's documentation, and other valid configurations.
     r#"{"Network": "10.0.0.0/8", "SubnetLen": 20, "SubnetMin": "10.10.0.0", "SubnetMax": "10.99.0.0", "Backend": {"Type": "udp", "Port": 7890}}"#,
     r#"{"Network": "10.0.0.0/8", "SubnetLen": 20, "SubnetMin": "10.10.0.0", "SubnetMax": "10.99.0.0", "Backend": {"Type": "vxlan", "VNI": 16777215, "Port": 4789, "DirectRouting": true}}"#,
     r#"{"EnableIPv6": true, "Network": "10.244.0.0/16", "IPv6Network": "fd00:77::/48", "IPv6SubnetLen": 64, "IPv6SubnetMin": "fd00:77:0:10::", "IPv6SubnetMax": "fd00:77:0:ff::", "Backend": {"Type": "vxlan"}}"#,
@@ -45,7 +45,7 @@ const CASES: [&str; 47] = [
     r#"{"Network": "10.244.0.0/23", "IPv6Network": "fd00::/48", "Backend": {"Type": "vxlan"}}"#,
     r#"{"Network": "10.244.0.0/16", "EnableIPv6": null, "Backend": null}"#,
     "{\"Network\": \"10.244.0.0/16\",\n \"SubnetLength\": 24,\n \"Backend\": {\"Type\": \"vxlan\",\n  \"Prot\": 8472}}",
-    // What has no counterpart.
+    // Backends that have no direct equivalent in Tartan.
     r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "wireguard", "PSK": "secret", "ListenPort": 51820, "Mode": "auto"}}"#,
     r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "ipsec", "PSK": "secret", "UDPEncap": true}}"#,
     r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "extension", "SubnetAddCommand": "x"}}"#,
@@ -55,7 +55,7 @@ const CASES: [&str; 47] = [
     r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "gce"}}"#,
     r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "ali-vpc"}}"#,
     r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "VXLAN"}}"#,
-    // Mistakes.
+    // Invalid configurations.
     "",
     "{",
     "[]",
@@ -79,23 +79,23 @@ const CASES: [&str; 47] = [
 ];
 
 #[test]
-fn what_becomes_of_flannels_configurations() {
-    let told = CASES.map(|text| format!("=== {text}\n{}", told(text)));
+fn imports_match_the_snapshot() {
+    let told = CASES.map(|text| format!("=== {text}\n{}", output(text)));
     assert_snapshot!("flannel", told.join("\n"));
 }
 
 #[test]
-fn what_is_too_long_or_too_deep_is_refused() {
-    assert!(told(&" ".repeat(MAX_CONF + 1)).contains("longer than 64 KiB"));
-    assert!(told(&"[".repeat(MAX_CONF)).contains("recursion limit"));
+fn oversized_or_deeply_nested_input_is_rejected() {
+    assert!(output(&" ".repeat(MAX_CONF + 1)).contains("longer than 64 KiB"));
+    assert!(output(&"[".repeat(MAX_CONF)).contains("recursion limit"));
     let names: Vec<String> = (0..2000).map(|n| format!("\"k{n}\": {n}")).collect();
-    let told = told(&format!("{{\"Network\": \"10.0.0.0/8\", {}}}", names.join(", ")));
-    assert_eq!(told.lines().filter(|line| line.contains("not a flannel key")).count(), 2000);
+    let printed = output(&format!("{{\"Network\": \"10.0.0.0/8\", {}}}", names.join(", ")));
+    assert_eq!(printed.lines().filter(|line| line.contains("not a flannel key")).count(), 2000);
 }
 
 proptest! {
     #[test]
-    fn whatever_is_read_nothing_panics(text in "[ -~\n]{0,200}", keys in prop::collection::vec(
+    fn import_never_panics(text in "[ -~\n]{0,200}", keys in prop::collection::vec(
         prop_oneof!["(Network|SubnetLen|SubnetMin|Backend|IPv6Network|EnableIPv6|EnableIPv4)", "[a-zA-Z\"\\\\é]{0,6}"], 0..6),
         values in prop::collection::vec(prop_oneof![
             Just("\"10.0.0.0/8\"".to_string()), Just("\"fd00::/48\"".into()), Just("true".into()), Just("99999999999999999999".into()),

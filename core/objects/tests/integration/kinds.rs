@@ -1,4 +1,5 @@
-//! The objects that policies are made of: what is read of them, what is passed over, and golden texts of what is refused.
+//! Tests the parsing of NetworkPolicy, Pod, Namespace and ServiceAccount: fields that are read or ignored, and
+//! snapshots of error messages.
 
 use insta::assert_snapshot;
 use proptest::prelude::*;
@@ -14,7 +15,7 @@ fn refused(text: &str) -> String {
     parse("p.yaml", text).expect_err("a mistake").to_string()
 }
 
-/// The error for a policy's `spec` whose first key stands in line 5.
+/// Returns the error message for an invalid policy `spec`, whose first key is on line 5.
 fn refused_policy(spec: &str) -> String {
     refused(&format!("{POLICY}spec:\n{spec}\n"))
 }
@@ -26,7 +27,7 @@ fn one(text: &str) -> Object {
 }
 
 #[test]
-fn selectors_that_are_none() {
+fn invalid_selectors_are_rejected() {
     assert_snapshot!(refused_policy("  podSelector:\n    matchLabels:\n      app: [web]"), @"p.yaml:7:12: expected a string");
     assert_snapshot!(refused_policy("  podSelector:\n    matchLabels:\n      -app: web"), @r#"p.yaml:7:7: "-app" is not a valid label key: use 1 to 63 letters, digits, `-`, `_` and `.`, beginning and ending with a letter or digit, optionally prefixed by a DNS name and a slash"#);
     assert_snapshot!(refused_policy("  podSelector:\n    matchLabels:\n      app: w b"), @r#"p.yaml:7:12: "w b" is not a valid label value: use at most 63 letters, digits, `-`, `_` and `.`, beginning and ending with a letter or digit"#);
@@ -37,7 +38,7 @@ fn selectors_that_are_none() {
 }
 
 #[test]
-fn policies_that_are_none() {
+fn invalid_policies_are_rejected() {
     assert_snapshot!(refused_policy("  podSelectr: {}"), @"p.yaml:5:3: unknown field `podSelectr`, expected one of podSelector, policyTypes, ingress, egress");
     assert_snapshot!(refused_policy("  ingress:\n  - form: []"), @"p.yaml:6:5: unknown field `form`, expected one of from, ports");
     assert_snapshot!(refused_policy("  ingress:\n  - from:\n    - {}"), @"p.yaml:7:7: a peer must have either ipBlock or selectors (podSelector, namespaceSelector or both)");
@@ -56,7 +57,7 @@ fn policies_that_are_none() {
 }
 
 #[test]
-fn policies_that_are_too_much() {
+fn oversized_policies_are_rejected() {
     let rules = |count: usize| format!("  ingress:\n{}", "  - {}\n".repeat(count));
     assert!(parse("p.yaml", &format!("{POLICY}spec:\n{}", rules(MAX_RULES))).is_ok());
     assert_snapshot!(refused_policy(&rules(MAX_RULES + 1)), @"p.yaml:5:3: at most 16384 rules per direction are allowed; split the policy");
@@ -65,7 +66,7 @@ fn policies_that_are_too_much() {
     let full = "#".repeat(MAX_TEXT + 1 - POLICY.len());
     assert_snapshot!(refused(&format!("{POLICY}{full}")), @"p.yaml: the input is longer than 1 MiB");
     assert!(parse("p.yaml", &format!("{POLICY}{}", &full[1..])).is_ok());
-    // What is filled in makes it larger than the text.
+    // Default values make the stored object larger than its input.
     let rule = format!("  - ports: [{}]\n", vec!["{}"; 1000].join(","));
     let text = format!("{POLICY}spec:\n  ingress:\n{}", rule.repeat(60));
     assert!(text.len() < MAX_OBJECT);
@@ -75,7 +76,7 @@ fn policies_that_are_too_much() {
 }
 
 #[test]
-fn core_objects_that_are_none() {
+fn invalid_core_objects_are_rejected() {
     let object = |kind: &str, rest: &str| format!("apiVersion: v1\nkind: {kind}\n{rest}");
     assert_snapshot!(refused(&object("Pod", "")), @"p.yaml:2:1: missing field `metadata`");
     assert_snapshot!(refused(&object("Pod", "metadata: {labels: {a: b}}")), @"p.yaml:3:12: missing field `name`");
@@ -88,7 +89,7 @@ fn core_objects_that_are_none() {
 }
 
 #[test]
-fn whole_objects_of_a_server_are_taken() {
+fn objects_exported_from_an_api_server_are_accepted() {
     let text = r#"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -166,14 +167,14 @@ fn host_bits_of_a_range_are_dropped() {
 }
 
 #[test]
-fn an_object_says_the_same_wherever_it_is_written() {
+fn comparison_can_ignore_the_source_position() {
     let (first, second) = (one(POLICY), one(&format!("# moved\n{POLICY}")));
     assert!(first != second && first.says_the_same(&second));
     assert!(!first.says_the_same(&one(&POLICY.replace("web", "db"))));
 }
 
 #[test]
-fn kinds_have_kubectls_words() {
+fn kinds_accept_the_names_that_kubectl_uses() {
     for (word, kind) in [
         ("netpol", ObjectKind::NetworkPolicy),
         ("NetworkPolicies", ObjectKind::NetworkPolicy),
@@ -192,7 +193,7 @@ fn kinds_have_kubectls_words() {
 }
 
 #[test]
-fn what_is_published_is_bounded() {
+fn published_endpoints_are_bounded_and_ignore_unknown_fields() {
     let read =
         |text: &str| serde_json::from_str::<PublishedEndpoint>(text).map_err(|error| error.to_string());
     let text = r#"{"pod":"default/p1","network":"default","addresses":["10.0.0.2","fd00::2"],"labels":{"app":"web"}}"#;
@@ -203,7 +204,7 @@ fn what_is_published_is_bounded() {
     assert!(read(&text.replace('{', "{\"later\":1,").replacen("{\"later\":1,\"app", "{\"app", 1)).is_ok());
 }
 
-/// Policies as people may write them.
+/// Generates valid NetworkPolicies, Namespaces, Pods and ServiceAccounts.
 fn any_object() -> impl Strategy<Value = Object> {
     let selector = prop_oneof![
         Just("{}".to_owned()),

@@ -1,4 +1,4 @@
-//! Objects as people write them: what is read, and what is refused.
+//! Tests which user-written objects are accepted and which are rejected.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

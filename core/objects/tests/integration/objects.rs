@@ -1,4 +1,4 @@
-//! What people write and what they are told about it: golden texts of every sort of mistake, and the round trip.
+//! Tests the parsing of ClusterNetwork: snapshots of each kind of error message, and round trips.
 
 use insta::assert_snapshot;
 use proptest::prelude::*;
@@ -10,25 +10,25 @@ use tartan_objects::object::{MAX_OBJECTS, MAX_TEXT, Object, parse};
 
 const HEAD: &str = "apiVersion: tartan.dev/v1alpha1\nkind: ClusterNetwork\nmetadata: {name: default}\n";
 
-/// The error for a text.
+/// Returns the error message for invalid input.
 fn refused(text: &str) -> String {
     parse("net.yaml", text).expect_err("a mistake").to_string()
 }
 
-/// The error for a `spec` whose first key stands in line 5.
+/// Returns the error message for an invalid `spec`, whose first key is on line 5.
 fn refused_spec(spec: &str) -> String {
     refused(&format!("{HEAD}spec:\n{spec}\n"))
 }
 
 #[test]
-fn keys_that_do_not_exist() {
+fn unknown_and_duplicate_keys_are_rejected() {
     assert_snapshot!(refused_spec("  pool: []"), @"net.yaml:5:3: unknown field `pool`, expected one of preset, pools, fabric, paths, attachment, vxlan, bgp, masquerade, masqueradeExempt, mtu, policy, egressToNode, encryption, serviceMesh, fastPath, flowLog, nodeSourceAddress");
     assert_snapshot!(refused_spec("  vxlan: {vni: 1, prot: 8472}"), @"net.yaml:5:19: unknown field `prot`, expected one of vni, port, driver");
     assert_snapshot!(refused_spec("  preset: flannel\n  preset: flannel"), @"net.yaml:6:3: duplicate mapping key: preset");
 }
 
 #[test]
-fn values_of_the_wrong_type() {
+fn values_of_the_wrong_type_are_rejected() {
     assert_snapshot!(refused_spec("  vxlan: 7"), @"net.yaml:5:10: expected `key: value`");
     assert_snapshot!(refused_spec("  pools: 10.244.0.0/16"), @"net.yaml:5:10: expected a list");
     assert_snapshot!(refused_spec("  preset: [flannel]"), @"net.yaml:5:11: expected a string");
@@ -38,7 +38,7 @@ fn values_of_the_wrong_type() {
 }
 
 #[test]
-fn numbers_out_of_range() {
+fn numbers_out_of_range_are_rejected() {
     assert_snapshot!(refused_spec("  mtu: 99999"), @"net.yaml:5:8: 99999 is not an MTU: expected 576 to 65535 bytes, and at least 1280 where IPv6 is used");
     assert_snapshot!(refused_spec("  vxlan: {vni: 0}"), @"net.yaml:5:16: 0 is not a VXLAN network identifier: expected 1 to 16777215 (RFC 7348)");
     assert_snapshot!(refused_spec("  vxlan: {port: 0}"), @"net.yaml:5:11: expected a number from 1 to 65535");
@@ -49,7 +49,7 @@ fn numbers_out_of_range() {
 }
 
 #[test]
-fn pools_that_are_none() {
+fn invalid_pools_are_rejected() {
     assert_snapshot!(refused_spec("  pools:\n  - {cidr: ten}"), @r#"net.yaml:6:12: "ten" is not an address range: write ADDRESS/LENGTH, as in 10.244.0.0/16 or fd00:10:244::/56"#);
     assert_snapshot!(refused_spec("  pools:\n  - {cidr: 10.244.1.0/16}"), @"net.yaml:6:12: 10.244.1.0/16 has host bits set: write 10.244.0.0/16");
     assert_snapshot!(refused_spec("  pools:\n  - {cidr: 10.244.0.0/29}"), @"net.yaml:6:5: pool 10.244.0.0/29 is too small: it has 8 addresses, a pool needs at least 16");
@@ -63,7 +63,7 @@ fn pools_that_are_none() {
 }
 
 #[test]
-fn what_a_later_release_serves() {
+fn unsupported_values_are_rejected() {
     assert_snapshot!(refused_spec("  preset: cilium"), @"net.yaml:5:11: preset cilium is not supported; use flannel, canal, calico or weave");
     assert_snapshot!(refused_spec("  fabric: routed"), @"net.yaml:5:11: fabric routed is not supported; use overlay or bgp");
     assert_snapshot!(refused_spec("  paths: [vxlan, ipip]"), @"net.yaml:5:18: path ipip is not supported; use direct, vxlan, sleeve or relay");
@@ -72,7 +72,7 @@ fn what_a_later_release_serves() {
 }
 
 #[test]
-fn heads_that_are_none() {
+fn invalid_kinds_versions_and_names_are_rejected() {
     assert_snapshot!(refused("kind: Deployment\napiVersion: apps/v1\n"), @r#"net.yaml:1:1: kind "Deployment" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, AdminNetworkPolicy, BaselineAdminNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy"#);
     assert_snapshot!(refused("kind: clusternetwork\n"), @r#"net.yaml:1:1: kind "clusternetwork" is not known; this release supports ClusterNetwork, NetworkPolicy, Namespace, Pod, ServiceAccount, BGPConfiguration, BGPPeer, BGPFilter, Node, IPPool, IPReservation, IPAMConfiguration, NetworkPolicy.projectcalico.org, GlobalNetworkPolicy, StagedNetworkPolicy, StagedGlobalNetworkPolicy, StagedKubernetesNetworkPolicy, Tier, NetworkSet, GlobalNetworkSet, HostEndpoint, Profile, ClusterNetworkPolicy, AdminNetworkPolicy, BaselineAdminNetworkPolicy, Service, FelixConfiguration, KubeControllersConfiguration, AuthorizationPolicy"#);
     assert_snapshot!(refused("apiVersion: v1\n"), @"net.yaml:1:1: missing field `kind`");
@@ -82,7 +82,7 @@ fn heads_that_are_none() {
 }
 
 #[test]
-fn lines_are_those_of_the_file() {
+fn error_lines_count_from_the_start_of_the_file() {
     let text = format!("# Two networks.\n---\n{HEAD}---\n# The second.\n{HEAD}spec:\n  mtu: big\n");
     assert_snapshot!(refused(&text), @"net.yaml:12:8: expected `auto` or a number of bytes");
     let text = format!("---\n{HEAD}---\n\n# The second.\n{HEAD}spec: {{paths: []}}\n");
@@ -91,7 +91,7 @@ fn lines_are_those_of_the_file() {
 }
 
 #[test]
-fn texts_that_hold_no_object() {
+fn input_without_an_object_is_rejected() {
     assert_snapshot!(refused(""), @"net.yaml: no object found; expected one with apiVersion, kind and metadata");
     assert_snapshot!(refused("# nothing\n---\n\n"), @"net.yaml: no object found; expected one with apiVersion, kind and metadata");
     assert_snapshot!(refused("just words"), @"net.yaml:1:1: expected `key: value`");
@@ -105,7 +105,7 @@ fn texts_that_hold_no_object() {
 }
 
 #[test]
-fn texts_that_are_too_much() {
+fn oversized_input_is_rejected() {
     assert_snapshot!(refused(&format!("{HEAD}{}", "#".repeat(MAX_TEXT))), @"net.yaml: the input is longer than 1 MiB");
     assert_snapshot!(refused(&"---\nkind: X\n".repeat(MAX_OBJECTS + 1)), @"net.yaml: the input has more than 10000 objects");
     assert_snapshot!(refused(&format!("kind: X\na: {}", "[".repeat(100_000))), @"net.yaml:2:259: input too large: it is nested too deeply");
@@ -116,7 +116,7 @@ fn texts_that_are_too_much() {
 }
 
 #[test]
-fn a_full_object_is_read_as_it_says() {
+fn a_complete_network_parses_and_serializes() {
     let text = r#"
 apiVersion: tartan.dev/v1alpha1
 kind: ClusterNetwork
@@ -169,7 +169,7 @@ spec:
 }
 
 #[test]
-fn an_empty_spec_is_the_presets() {
+fn an_empty_spec_gets_the_defaults_of_the_preset() {
     let object = cluster_network("default");
     assert_eq!(parse("net.yaml", HEAD).unwrap(), [Object::ClusterNetwork(object.clone())]);
     let network = object.resolve().unwrap();
@@ -181,7 +181,7 @@ fn an_empty_spec_is_the_presets() {
 }
 
 #[test]
-fn canal_is_routed_and_has_policy_unless_it_says_otherwise() {
+fn canal_defaults_to_routed_pods_and_policy() {
     let resolved = |spec: &str| {
         let objects = parse("net.yaml", &format!("{HEAD}spec: {spec}")).unwrap();
         let [Object::ClusterNetwork(network)] = objects.as_slice() else {
@@ -206,7 +206,7 @@ fn a_service_mesh_needs_policy() {
 }
 
 #[test]
-fn calico_has_routes_by_bgp_and_smaller_blocks() {
+fn calico_defaults_to_bgp_and_smaller_blocks() {
     let read = |spec: &str| {
         let objects = parse("net.yaml", &format!("{HEAD}spec: {spec}")).unwrap();
         let [Object::ClusterNetwork(network)] = objects.as_slice() else {
@@ -251,7 +251,7 @@ fn weave_is_one_encrypted_segment_with_policy() {
 }
 
 #[test]
-fn pools_keep_the_block_size_that_they_have() {
+fn existing_pools_keep_their_block_size() {
     let read = |spec: &str| {
         let Object::ClusterNetwork(network) =
             parse("net.yaml", &format!("{HEAD}spec: {spec}")).unwrap().remove(0)
@@ -273,7 +273,7 @@ fn pools_keep_the_block_size_that_they_have() {
     assert_eq!(sizes(&known), [24, 122]);
 }
 
-/// As Calico's BGPPeer names it.
+/// The reference to the Secret has the same format as in Calico's BGPPeer.
 #[test]
 fn the_password_of_a_router_is_in_a_secret() {
     let spec = |name: &str| {

@@ -1,4 +1,5 @@
-//! Calico's policies, ClusterNetworkPolicies and what belongs to them: what is read, what is refused and where.
+//! Tests the parsing of Calico, cluster-wide and Istio policies and of related objects: accepted input, and errors with
+//! their positions.
 
 use tartan_model::Order;
 use tartan_objects::calico::{RuleAction, StagedAction, warnings};
@@ -7,7 +8,7 @@ use tartan_objects::istio::AuthorizationAction;
 use tartan_objects::object::{Object, ObjectKind, PolicyObject, PolicyObjectKind, parse};
 use tartan_objects::policy::{Direction, Ports};
 
-/// The text of an object whose first key below `spec` stands in line 5.
+/// Returns an object as YAML. The first key of its `spec` is on line 5.
 fn text(kind: PolicyObjectKind, spec: &str) -> String {
     let (version, name) = (kind.api_version(), kind.kind());
     format!("apiVersion: {version}\nkind: {name}\nmetadata: {{name: p}}\nspec:\n{spec}\n")
@@ -29,7 +30,7 @@ fn assert_refused(kind: PolicyObjectKind, cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn mistakes_in_policies_have_a_place() {
+fn policy_errors_have_a_position() {
     assert_refused(
         PolicyObjectKind::GlobalNetworkPolicy,
         &[
@@ -58,7 +59,7 @@ fn mistakes_in_policies_have_a_place() {
 }
 
 #[test]
-fn mistakes_in_rules_have_a_place() {
+fn rule_errors_have_a_position() {
     let refused = |rule: &str, reason: &str| {
         let spec = format!("  ingress: [{{action: Deny}}, {{{rule}}}]");
         let expected = format!("5:12: ingress[1]: {reason}");
@@ -87,7 +88,7 @@ fn mistakes_in_rules_have_a_place() {
 }
 
 #[test]
-fn mistakes_in_policies_of_istio_have_a_place() {
+fn istio_policy_errors_have_a_position() {
     assert_refused(
         PolicyObjectKind::AuthorizationPolicy,
         &[
@@ -121,7 +122,7 @@ fn directions_follow_from_the_rules() {
 }
 
 #[test]
-fn what_has_no_effect_is_warned_of() {
+fn host_endpoint_templates_cause_a_warning() {
     let configuration = PolicyObjectKind::KubeControllersConfiguration;
     let templates = |templates: &str| {
         let host_endpoint = format!("{{autoCreate: Enabled, templates: {templates}}}");
@@ -132,7 +133,7 @@ fn what_has_no_effect_is_warned_of() {
 }
 
 #[test]
-fn cluster_policies_in_files_say_only_what_is_known() {
+fn cluster_policy_files_reject_unknown_peers_and_protocols() {
     let spec = |rule: &str| {
         format!("  tier: Admin\n  priority: 7\n  subject: {{namespaces: {{}}}}\n  ingress: [{{{rule}}}]")
     };
@@ -322,7 +323,7 @@ spec:
 "#;
 
 #[test]
-fn whole_objects_of_a_cluster_are_taken() {
+fn objects_exported_from_a_cluster_are_accepted() {
     let objects: Vec<PolicyObject> = parse("p.yaml", CLUSTER)
         .unwrap()
         .into_iter()

@@ -1,4 +1,4 @@
-//! NetworkPolicy as people write it: what is read, and what is refused with which words and where.
+//! Tests the parsing of NetworkPolicy: accepted input, and the message and position of each error.
 
 use tartan_objects::object::from_yaml;
 use tartan_objects::policy::{Direction, MAX_PARTS, MAX_RULES, NetworkPolicy, Peer, Ports, Protocol};
@@ -15,7 +15,7 @@ fn read_with(rest: &str) -> Result<NetworkPolicy, String> {
 }
 
 #[test]
-fn everything_that_a_policy_may_say() {
+fn all_policy_fields_parse_and_round_trip() {
     let policy = read(
         "{podSelector: {matchLabels: {app: db}, matchExpressions: [{key: tier, operator: NotIn, values: [x, y]}]}, \
           policyTypes: [Egress, Ingress], \
@@ -49,15 +49,15 @@ fn everything_that_a_policy_may_say() {
         ]
     );
     assert!(policy.spec.egress.iter().all(|rule| rule.to.0.is_empty() && rule.ports.0.is_empty()));
-    // What is written is read again.
+    // The serialized policy parses back to the same value.
     let text = serde_saphyr::to_string(&policy).unwrap();
     assert_eq!(from_yaml::<NetworkPolicy>(&text).unwrap(), policy, "{text}");
 }
 
 #[test]
-fn types_that_are_not_given_follow_from_the_rules() {
+fn default_policy_types_follow_from_the_rules() {
     let types = |spec| read(spec).unwrap().spec.policy_types;
-    // Nor need there be a spec.
+    // The spec itself is optional too.
     for nothing in ["", "spec:\n", "spec: null\n", "spec: {}\n"] {
         let policy = read_with(nothing).unwrap();
         assert_eq!(policy.spec.policy_types, [Direction::Ingress], "{nothing}");
@@ -72,7 +72,7 @@ fn types_that_are_not_given_follow_from_the_rules() {
 }
 
 #[test]
-fn what_is_refused() {
+fn invalid_policies_are_rejected_with_a_line_number() {
     let many =
         |what: &str| format!("{{podSelector: {{}}, ingress: [{}]}}", vec![what; MAX_RULES + 1].join(", "));
     let (rules, exceptions) = (many("{}"), vec!["10.1.0.0/16"; MAX_PARTS + 1].join(", "));

@@ -1,4 +1,4 @@
-//! Values in YAML: what they are read as, whatever they look like, and where mistakes are reported.
+//! Tests how ambiguous YAML values are parsed, and at which position errors are reported.
 
 use serde_json::json;
 use tartan_model::Encryption;
@@ -38,7 +38,7 @@ fn labels(pod: &Pod) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn text_stays_as_it_is_written() {
+fn label_values_keep_their_literal_text() {
     let pod =
         pod("metadata: {name: web, labels: {a: 1.10, b: 0120, c: yes, d: ~, e: '8', f: 1e3, g: 'null'}}");
     let expected =
@@ -65,14 +65,14 @@ fn no_and_off_are_false() {
 }
 
 #[test]
-fn keys_that_are_only_kept_have_their_values() {
+fn unknown_istio_keys_keep_their_values() {
     let policy = policy("  rules: [{newer: {a: [1, no, ~, 1.5, '2'], b: !seal x}}]");
     let expected = json!({"a": [1, false, null, 1.5, "2"], "b": {"seal": "x"}});
     assert_eq!(policy.spec.rules[0].others["newer"], expected);
 }
 
 #[test]
-fn an_alias_stands_for_its_anchor() {
+fn aliases_expand_to_their_anchors() {
     let labelled = "labels:\n    <<: *all\n    tier: &tier a\n    zone: *tier\n";
     let pod = pod(&format!("metadata:\n  name: web\n  annotations: &all {{app: web}}\n  {labelled}"));
     assert_eq!(labels(&pod), [("app", "web"), ("tier", "a"), ("zone", "a")]);
@@ -81,9 +81,9 @@ fn an_alias_stands_for_its_anchor() {
     assert!(wrong.starts_with("v.yaml:6:11: fabric canal is not supported"), "{wrong}");
 }
 
-/// As `kubectl get pods` prints all pods of a large cluster.
+/// The input resembles the output of `kubectl get pods` for a large cluster.
 #[test]
-fn a_long_list_is_not_taken_for_one_that_repeats_itself() {
+fn a_long_list_does_not_hit_the_alias_limit() {
     let conditions = "{type: Ready, status: 'True'}, ".repeat(100);
     let pods = format!("- {{status: [{conditions}]}}\n").repeat(1_000);
     let pods: Vec<serde_json::Value> = from_yaml(&pods).unwrap();

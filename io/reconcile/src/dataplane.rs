@@ -1,41 +1,29 @@
-//! What the loop needs of a kernel.
+//! The reconciler's interface to the kernel.
 
 use tartan_dataplane::{KernelState, Row, Step, StepError, SysctlKey};
 use tartan_kernel::{Kernel, KernelError, KernelEvents};
 
-/// A kernel that can be read, stepped and listened to.
+/// A real or simulated kernel that the reconciler can read, change and receive notifications from.
 pub trait Dataplane {
-    /// Everything it has.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
+    /// Reads the whole state, including the given sysctls.
     fn read(&mut self, sysctls: &[SysctlKey]) -> Result<KernelState, KernelError>;
 
-    /// Only our routes.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
+    /// Reads only Tartan's routes.
     fn read_routes(&mut self) -> Result<Vec<Row>, KernelError>;
 
-    /// Only our nftables.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
+    /// Reads only Tartan's nftables ruleset.
     fn read_ruleset(&mut self) -> Result<Vec<Row>, KernelError>;
 
-    /// Only our table of policies.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
+    /// Reads only Tartan's nftables policy table.
     fn read_policy(&mut self) -> Result<Vec<Row>, KernelError>;
 
-    /// The value of a setting; None where the kernel has no such setting.
+    /// Reads a sysctl. Returns `None` if the kernel does not have it.
     fn read_sysctl(&mut self, key: &SysctlKey) -> Option<Row>;
 
-    /// Takes the steps in order; one outcome each.
+    /// Applies the steps in order, and returns one result per step.
     fn apply(&mut self, steps: &[Step]) -> Vec<Result<(), StepError>>;
 
-    /// What it has told since the last call.
+    /// Returns the notifications that arrived since the last call.
     fn poll_events(&mut self) -> KernelEvents;
 }
 

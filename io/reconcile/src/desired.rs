@@ -1,22 +1,22 @@
-//! What is wanted, by whom, and where.
+//! The desired rows, indexed by scope and by link.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use tartan_dataplane::{Key, Keyed, Route, Row, Rows};
 use tartan_model::IfName;
 
-/// The rows that scopes want, all together. Thousands of peers want tens of thousands, so that nothing is kept here that
-/// can be found.
+/// The union of the desired rows of all scopes. A cluster with thousands of peers has tens of thousands of rows, so
+/// this type saves memory by storing nothing that it can derive.
 #[derive(Debug)]
 pub(crate) struct DesiredState<S> {
     rows: Rows,
-    /// The rows of each as it asked for them, in order; another may have asked otherwise since.
+    /// Each scope's rows as it set them, sorted by key. Another scope may have overridden a shared row since.
     scopes: BTreeMap<S, Box<[Keyed]>>,
-    /// How many scopes want a row beside the first, where several do.
+    /// For each row that several scopes share, the number of those scopes minus one.
     shared: BTreeMap<Key, usize>,
-    /// Routes and ports by their link: of other rows the keys begin with it.
-    places: BTreeMap<IfName, BTreeSet<Keyed>>,
-    /// Links that may stay without a scope that wants them.
+    /// An index of routes and bridge ports by link. Other rows need no index, because their keys start with the link.
+    by_link: BTreeMap<IfName, BTreeSet<Keyed>>,
+    /// Links that must not be removed, even if no scope has them.
     expected: BTreeSet<IfName>,
 }
 
@@ -26,22 +26,22 @@ impl<S: Ord + Clone> DesiredState<S> {
             rows: Rows::default(),
             scopes: BTreeMap::new(),
             shared: BTreeMap::new(),
-            places: BTreeMap::new(),
+            by_link: BTreeMap::new(),
             expected: BTreeSet::new(),
         }
     }
 
-    /// All rows.
     pub(crate) fn rows(&self) -> &Rows {
         &self.rows
     }
 
-    /// The rows of a scope.
+    /// Returns the desired rows of a scope.
     pub(crate) fn of<'a>(&'a self, scope: &S) -> impl Iterator<Item = &'a Row> {
         self.scopes.get(scope).into_iter().flatten().filter_map(|row| self.rows.get(row.key()))
     }
 
-    /// The first scope that wants each of these rows, in one pass over all scopes, however many rows are asked for.
+    /// Returns the first scope that has each of these keys. Makes one pass over all scopes, however many keys are
+    /// given.
     pub(crate) fn owners<'a>(&'a self, keys: &BTreeSet<Key>) -> BTreeMap<&'a Key, &'a S> {
         let mut owners = BTreeMap::new();
         if keys.is_empty() {
@@ -55,23 +55,24 @@ impl<S: Ord + Clone> DesiredState<S> {
         owners
     }
 
-    /// The keys of what stands on a link or is a port of it.
+    /// Returns the keys of the rows that depend on a link, including its ports if it is a bridge.
     pub(crate) fn on<'a>(&'a self, link: &'a IfName) -> impl Iterator<Item = &'a Key> {
-        self.rows.keys_on(link).chain(self.places.get(link).into_iter().flatten().map(Keyed::key))
+        self.rows.keys_on(link).chain(self.by_link.get(link).into_iter().flatten().map(Keyed::key))
     }
 
-    /// Replaces what a scope wants; gives the keys that another row, or none, is wanted at now. A row that two scopes
-    /// want is as the one that asked last wants it, and stays as long as one of them does. Rows that are there are kept
-    /// together with those.
-    pub(crate) fn replace(&mut self, scope: &S, rows: Vec<Row>, there: &Rows) -> Vec<Key> {
+    /// Replaces a scope's rows, and returns the keys whose desired row was added, changed or removed.
+    ///
+    /// If several scopes have the same key, the last one to set it wins, and the row stays until all of them drop it. A
+    /// row that equals one in `observed` shares its memory.
+    pub(crate) fn replace(&mut self, scope: &S, rows: Vec<Row>, observed: &Rows) -> Vec<Key> {
         let kept = |row| {
             let new = Keyed::new(row);
-            self.rows.equal(&new).or_else(|| there.equal(&new)).cloned().unwrap_or(new)
+            self.rows.equal(&new).or_else(|| observed.equal(&new)).cloned().unwrap_or(new)
         };
         let new: BTreeSet<Keyed> = rows.into_iter().map(kept).collect();
         let old = self.scopes.remove(scope).unwrap_or_default();
-        let given_up = old.iter().filter(|row| !new.contains(*row) && self.give_up(row.key()));
-        let mut changed: Vec<Key> = given_up.map(|row| row.key().clone()).collect();
+        let released = old.iter().filter(|row| !new.contains(*row) && self.release(row.key()));
+        let mut changed: Vec<Key> = released.map(|row| row.key().clone()).collect();
         let is_new = |row: &&Keyed| old.binary_search(row).is_err();
         for row in new.iter().filter(is_new).filter(|row| self.rows.get(row.key()).is_some()) {
             *self.shared.entry(row.key().clone()).or_default() += 1;
@@ -88,30 +89,31 @@ impl<S: Ord + Clone> DesiredState<S> {
         changed
     }
 
-    /// Replaces the links that may stay without a scope that wants them. Returns the keys of those that may not any more.
+    /// Replaces the set of links that are kept even if no scope has them. Returns the keys of the links that left the
+    /// set.
     pub(crate) fn expect(&mut self, links: BTreeSet<IfName>) -> Vec<Key> {
         let before = std::mem::replace(&mut self.expected, links);
         before.difference(&self.expected).cloned().map(Key::Link).collect()
     }
 
-    /// Whether a link may stay although no scope wants it.
+    /// Returns true if the key is an expected link that no scope has.
     pub(crate) fn is_only_expected(&self, key: &Key) -> bool {
         matches!(key, Key::Link(name) if self.expected.contains(name)) && self.rows.get(key).is_none()
     }
 
-    /// Nobody wants anything any more; gives the keys of what was wanted.
+    /// Removes all desired rows, and returns their keys.
     pub(crate) fn clear(&mut self) -> Vec<Key> {
         std::mem::replace(self, Self::new()).rows.keys().cloned().collect()
     }
 
-    /// One scope less wants a row; whether it was the last.
-    fn give_up(&mut self, key: &Key) -> bool {
+    /// Drops one scope's reference to a row. If it was the last reference, removes the row and returns true.
+    fn release(&mut self, key: &Key) -> bool {
         match self.shared.get_mut(key) {
             Some(1) => drop(self.shared.remove(key)),
             Some(others) => *others -= 1,
             None => {
                 if let Some(old) = self.rows.remove(key) {
-                    self.forget_place(&old);
+                    self.unindex(&old);
                 }
                 return true;
             }
@@ -121,30 +123,30 @@ impl<S: Ord + Clone> DesiredState<S> {
 
     fn put(&mut self, row: Keyed) {
         if let Some(old) = self.rows.put(row.clone()) {
-            self.forget_place(&old);
+            self.unindex(&old);
         }
-        for link in place(&row) {
-            self.places.entry(link.clone()).or_default().insert(row.clone());
+        for link in indexed_links(&row) {
+            self.by_link.entry(link.clone()).or_default().insert(row.clone());
         }
     }
 
-    fn forget_place(&mut self, row: &Keyed) {
-        for link in place(row) {
-            if let Some(rows) = self.places.get_mut(link) {
+    fn unindex(&mut self, row: &Keyed) {
+        for link in indexed_links(row) {
+            if let Some(rows) = self.by_link.get_mut(link) {
                 rows.remove(row);
                 if rows.is_empty() {
-                    self.places.remove(link);
+                    self.by_link.remove(link);
                 }
             }
         }
     }
 }
 
-/// The links of a row whose key does not begin with its link.
-fn place(row: &Row) -> impl Iterator<Item = &IfName> {
+/// Returns the links under which a row must be indexed: those that it depends on but that its key does not start with.
+fn indexed_links(row: &Row) -> impl Iterator<Item = &IfName> {
     let (master, route) = match row {
         Row::Link(link) => (link.master.as_ref(), None),
-        // Its key begins with the bridge.
+        // The key starts with the bridge, so only the port needs an index entry.
         Row::PortMac(row) => (Some(&row.port), None),
         Row::Route(route) => (None, Some(route)),
         _ => (None, None),
@@ -173,36 +175,36 @@ mod tests {
                 mtu: None,
             })
         };
-        let mut wants = DesiredState::new();
+        let mut desired = DesiredState::new();
         for (from, to) in [(0, 2), (1, 3), (0, 0)] {
-            wants.replace(
+            desired.replace(
                 &"a",
                 links.get(from..to).filter(|on| !on.is_empty()).map(by).into_iter().collect(),
                 &Rows::default(),
             );
-            let found = links.each_ref().map(|link| wants.on(link).count());
+            let found = links.each_ref().map(|link| desired.on(link).count());
             assert_eq!(found, [0, 1, 2].map(|at| usize::from((from..to).contains(&at))));
         }
-        assert!(wants.places.is_empty());
+        assert!(desired.by_link.is_empty());
     }
 
     #[test]
-    fn a_row_that_is_there_or_wanted_already_is_kept_once() {
+    fn equal_rows_share_one_allocation() {
         let setting = |value| Row::Sysctl(Sysctl { key: SysctlKey::Ipv4Forward, value });
         let key = setting(1).key();
-        let there = Rows::from_iter([setting(1)]);
-        let mut wants = DesiredState::new();
-        assert_eq!(wants.replace(&"a", vec![setting(1)], &there), std::slice::from_ref(&key));
-        let first: *const Row = wants.rows().get(&key).unwrap();
-        assert!(std::ptr::eq(first, there.get(&key).unwrap()));
-        // Asked for again, and by another.
-        assert!(wants.replace(&"a", vec![setting(1)], &Rows::default()).is_empty());
-        assert!(wants.replace(&"b", vec![setting(1)], &Rows::default()).is_empty());
-        assert!(std::ptr::eq(first, wants.rows().get(&key).unwrap()));
-        assert_eq!(wants.replace(&"b", vec![setting(0)], &there), std::slice::from_ref(&key));
-        assert_eq!(wants.of(&"a").collect::<Vec<_>>(), [&setting(0)], "as who asked last wants it");
-        assert!(wants.replace(&"b", Vec::new(), &there).is_empty(), "another wants it yet");
-        assert_eq!(wants.replace(&"a", Vec::new(), &there), [key]);
-        assert!(wants.rows().is_empty());
+        let observed = Rows::from_iter([setting(1)]);
+        let mut desired = DesiredState::new();
+        assert_eq!(desired.replace(&"a", vec![setting(1)], &observed), std::slice::from_ref(&key));
+        let first: *const Row = desired.rows().get(&key).unwrap();
+        assert!(std::ptr::eq(first, observed.get(&key).unwrap()));
+        // Setting the same row again, from the same scope or another one, changes nothing.
+        assert!(desired.replace(&"a", vec![setting(1)], &Rows::default()).is_empty());
+        assert!(desired.replace(&"b", vec![setting(1)], &Rows::default()).is_empty());
+        assert!(std::ptr::eq(first, desired.rows().get(&key).unwrap()));
+        assert_eq!(desired.replace(&"b", vec![setting(0)], &observed), std::slice::from_ref(&key));
+        assert_eq!(desired.of(&"a").collect::<Vec<_>>(), [&setting(0)], "the last scope to set the row wins");
+        assert!(desired.replace(&"b", Vec::new(), &observed).is_empty(), "another scope still has the row");
+        assert_eq!(desired.replace(&"a", Vec::new(), &observed), [key]);
+        assert!(desired.rows().is_empty());
     }
 }

@@ -1,8 +1,8 @@
-//! Compares desired and observed kernel state, and takes the steps between them.
+//! Compares the desired and observed kernel state, and applies the changes that make them equal.
 //!
-//! The caller says what each scope wants; [`Reconciler::reconcile`] brings the kernel there and tells what could not
-//! be done. The observed state is only what the kernel reported, so a row counts as settled when the kernel has told
-//! that it is there.
+//! The caller sets the desired rows (kernel objects) of each scope. [`Reconciler::reconcile`] applies them and records
+//! any failures. The observed state comes only from the kernel's reports, so a row is in sync only after the kernel has
+//! reported it.
 
 mod dataplane;
 mod desired;

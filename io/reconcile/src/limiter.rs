@@ -1,4 +1,4 @@
-//! How often what is in doubt may be read.
+//! Limits how often possibly stale kernel state is read again.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
@@ -6,44 +6,52 @@ use std::time::{Duration, Instant};
 use tartan_kernel::KernelError;
 use tracing::{debug, warn};
 
-/// However much the kernel tells, in the long run it is read once in this time.
-const EVERY: Duration = Duration::from_millis(100);
-/// How long after a reading that failed.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Minimum average interval between reads, however many notifications arrive.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before a failed read is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Whether something is in doubt, and when it may be read: at once if it was not read of late.
+/// Tracks whether one part of the observed state may be stale, and rate-limits reading it again. A read is allowed
+/// immediately if there was no recent one.
 #[derive(Debug)]
 pub(crate) struct ResyncLimiter {
-    doubt: bool,
-    /// How far readings that came sooner may be ahead of their time.
-    ahead: Duration,
-    /// The time of the next reading, had all kept the interval.
+    is_stale: bool,
+    /// The burst allowance: how long before `next` a read is already allowed.
+    burst: Duration,
+    /// The time at which the next read would be due if all reads had been [`READ_INTERVAL`] apart.
     next: Option<Instant>,
-    /// Why the last reading failed.
+    /// The error message of the last read, if it failed.
     failure: Option<String>,
 }
 
 impl ResyncLimiter {
-    /// So many readings may follow each other at once after a calm.
-    pub(crate) fn with_burst(readings: u32) -> ResyncLimiter {
-        ResyncLimiter { doubt: false, ahead: EVERY * readings.saturating_sub(1), next: None, failure: None }
-    }
-
-    pub(crate) fn doubt_if(&mut self, doubt: bool) {
-        self.doubt |= doubt;
-    }
-
-    /// Whether it is to be read now; it counts as read then.
-    pub(crate) fn take(&mut self, now: Instant) -> bool {
-        let may = self.doubt && self.at().is_none_or(|at| now >= at);
-        if may {
-            self.doubt = false;
-            self.next = Some(self.next.map_or(now, |next| next.max(now)) + EVERY);
+    /// Creates a limiter that allows a burst of `reads` immediate reads after an idle period.
+    pub(crate) fn with_burst(reads: u32) -> ResyncLimiter {
+        ResyncLimiter {
+            is_stale: false,
+            burst: READ_INTERVAL * reads.saturating_sub(1),
+            next: None,
+            failure: None,
         }
-        may
     }
 
-    /// Returns what a reading found; None if it failed, which the log has once for each reason.
+    pub(crate) fn doubt_if(&mut self, is_stale: bool) {
+        self.is_stale |= is_stale;
+    }
+
+    /// Returns true if the state is stale and may be read now. In that case, it records the read and clears the stale
+    /// flag.
+    pub(crate) fn take(&mut self, now: Instant) -> bool {
+        let is_due = self.is_stale && self.earliest_read().is_none_or(|at| now >= at);
+        if is_due {
+            self.is_stale = false;
+            self.next = Some(self.next.map_or(now, |next| next.max(now)) + READ_INTERVAL);
+        }
+        is_due
+    }
+
+    /// Returns the value of a successful read. After a failed read, schedules a retry and returns `None`. The same
+    /// error is only logged as a warning once.
     pub(crate) fn found<T>(&mut self, what: &str, read: Result<T, KernelError>, now: Instant) -> Option<T> {
         match read {
             Ok(found) => {
@@ -51,8 +59,8 @@ impl ResyncLimiter {
                 Some(found)
             }
             Err(error) => {
-                let reason = in_words(&error);
-                if self.is_news(&reason) {
+                let reason = describe(&error);
+                if self.is_new_failure(&reason) {
                     warn!("cannot read {what}, trying again: {reason}");
                 } else {
                     debug!("cannot read {what} again: {reason}");
@@ -63,42 +71,42 @@ impl ResyncLimiter {
         }
     }
 
-    /// Whether the last reading did not fail for the same reason.
-    fn is_news(&mut self, reason: &str) -> bool {
-        let is_news = self.failure.as_deref() != Some(reason);
+    /// Records a failure, and returns true unless the previous read failed for the same reason.
+    fn is_new_failure(&mut self, reason: &str) -> bool {
+        let is_new_failure = self.failure.as_deref() != Some(reason);
         self.failure = Some(reason.into());
-        is_news
+        is_new_failure
     }
 
-    /// It could not be read.
+    /// Records a failed read, and schedules a retry after [`RETRY_DELAY`].
     pub(crate) fn failed(&mut self, now: Instant) {
-        self.doubt = true;
-        self.next = Some(now + AGAIN + self.ahead);
+        self.is_stale = true;
+        self.next = Some(now + RETRY_DELAY + self.burst);
     }
 
-    /// It was read with something else.
+    /// Marks the state as current, because a full read has included it.
     pub(crate) fn settled(&mut self) {
-        self.doubt = false;
+        self.is_stale = false;
         self.failure = None;
     }
 
-    /// It may be read at once.
+    /// Allows the next read immediately, regardless of the rate limit.
     pub(crate) fn hurry(&mut self) {
         self.next = None;
     }
 
-    /// When it may be read; None if nothing is in doubt.
+    /// Returns the time at which the next read is allowed, or `None` if the state is not stale.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.doubt.then(|| self.at().unwrap_or_else(Instant::now))
+        self.is_stale.then(|| self.earliest_read().unwrap_or_else(Instant::now))
     }
 
-    fn at(&self) -> Option<Instant> {
-        self.next.map(|next| next.checked_sub(self.ahead).unwrap_or(next))
+    fn earliest_read(&self) -> Option<Instant> {
+        self.next.map(|next| next.checked_sub(self.burst).unwrap_or(next))
     }
 }
 
-/// An error with its cause, which has the kernel's answer.
-fn in_words(error: &KernelError) -> String {
+/// Formats an error together with its source, which contains the kernel's error message.
+fn describe(error: &KernelError) -> String {
     match error.source() {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),
@@ -112,17 +120,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_news_until_it_is_repeated() {
+    fn repeated_failure_is_not_reported_as_new() {
         let mut limiter = ResyncLimiter::with_burst(1);
-        let mut are_news = |reasons: [&str; 3]| reasons.map(|reason| limiter.is_news(reason));
-        assert_eq!(are_news(["busy", "busy", "gone"]), [true, false, true]);
+        let mut are_new = |reasons: [&str; 3]| reasons.map(|reason| limiter.is_new_failure(reason));
+        assert_eq!(are_new(["busy", "busy", "gone"]), [true, false, true]);
         assert_eq!(limiter.found("it", Ok(7), Instant::now()), Some(7));
-        assert!(limiter.is_news("gone"));
+        assert!(limiter.is_new_failure("gone"));
     }
 
     #[test]
-    fn a_reason_names_the_cause() {
+    fn error_description_includes_the_source() {
         let error = KernelError::Io(ErrorKind::TimedOut.into());
-        assert_eq!(in_words(&error), "netlink communication with the kernel failed: timed out");
+        assert_eq!(describe(&error), "netlink communication with the kernel failed: timed out");
     }
 }

@@ -1,4 +1,5 @@
-//! The loop.
+//! The reconciliation loop: receives kernel notifications, compares observed with desired rows, and applies the
+//! difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -18,71 +19,71 @@ use crate::Dataplane;
 use crate::desired::DesiredState;
 use crate::limiter::ResyncLimiter;
 
-/// Rounds of compare and step before what is left is called unsettled. Two are enough for any host (a law of
-/// `tartan-dataplane`); the third is for a kernel that changes meanwhile.
-const ROUNDS: usize = 3;
+/// Maximum number of compare-and-apply rounds in one call. Two are enough from any starting state (a property of
+/// `tartan-dataplane`). The third allows for concurrent changes to the kernel.
+const MAX_ROUNDS: usize = 3;
 /// Maximum number of lines about repairs that are logged in [`REPAIR_LOG_PERIOD`].
 const MAX_REPAIR_LINES: u32 = 30;
 const REPAIR_LOG_PERIOD: Duration = Duration::from_secs(60);
 
-/// Whether what removed pods leave behind goes now. The removal of a link waits for the kernel's RCU grace period, about 20 ms;
-/// many at once share one, so they are gathered.
+/// Controls whether the links and neighbor entries of deleted pods are removed now. Removing a link waits for an RCU
+/// grace period in the kernel, about 20 ms. Links that are removed together share one wait, so removals are batched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sweep {
-    /// They stay until the next sweep.
+    /// Keeps them until the next sweep.
     Later,
-    /// They go now, all at once.
+    /// Removes all of them in one batch.
     Now,
 }
 
-/// A wanted row that the kernel does not have as wanted.
+/// A desired row that is missing from the kernel or differs there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutOfSync {
-    /// The row.
     pub row: Row,
-    /// Why, as far as it is known.
+    /// The reason why the row could not be applied, if it is known.
     pub reason: Option<String>,
 }
 
-/// What was done since the beginning, in numbers.
+/// Statistics since the reconciler was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Objects put right after somebody else changed them, by table.
+    /// The number of objects that were repaired after another process changed them, by kind of row.
     pub repairs: BTreeMap<&'static str, u64>,
-    /// Steps and readings that failed.
+    /// The number of failed steps and failed reads.
     pub errors: u64,
-    /// Notices that came.
+    /// The number of notifications received.
     pub notices: u64,
-    /// Times that notices were lost.
+    /// The number of times that notifications were lost.
     pub lost: u64,
 }
 
-/// What is wanted, what there is, and the way from one to the other. `S` is what rows belong to.
+/// Holds the desired and the observed kernel state, and applies the difference. `S` is the scope: the owner of a group
+/// of desired rows.
 pub struct Reconciler<S> {
     role: NetnsRole,
     desired: DesiredState<S>,
     observed: KernelState,
-    /// Keys whose wanted or reported row changed since they were last compared.
+    /// Keys whose desired or observed row changed since they were last compared.
     dirty: BTreeSet<Key>,
-    /// Why a key is not settled.
+    /// The error message for each key whose last step failed.
     failed: BTreeMap<Key, String>,
-    /// The reasons that the log has already.
+    /// The errors that were already logged for the keys in this round, so that they are not logged twice.
     last_logged: BTreeMap<Key, String>,
-    /// Wanted links that are gone, and of which the other end is not known.
+    /// Desired links that are missing and that the reconciler cannot create, such as a veth whose peer is unknown.
     missing_links: BTreeSet<Key>,
-    /// Every source has told all it knows, so what is not wanted may go.
+    /// True once the desired state is complete, so that rows that are not part of it may be removed.
     may_remove: bool,
-    /// The observed routes may be outdated.
+    /// Schedules reading the routes when they may be stale.
     routes: ResyncLimiter,
-    /// So may our nftables.
+    /// Schedules reading Tartan's nftables ruleset when it may be stale.
     ruleset: ResyncLimiter,
-    /// And our table of policies.
+    /// Schedules reading the policy table when it may be stale.
     policy: ResyncLimiter,
-    /// The uplink may be another.
+    /// Schedules detecting the uplink when it may have changed.
     underlay: ResyncLimiter,
-    /// Notifications were lost: all observed state may be outdated.
+    /// Schedules reading the whole state, for example after notifications were lost.
     everything: ResyncLimiter,
-    /// Keys that changed without us since they were last compared.
+    /// Keys that another process changed since they were last compared.
     externally_changed: BTreeSet<Key>,
     counters: Counters,
     /// When the current period of logging repairs began, and the number of lines since.
@@ -90,7 +91,7 @@ pub struct Reconciler<S> {
 }
 
 impl<S: Ord + Clone> Reconciler<S> {
-    /// The loop over a kernel. Nothing is read or changed yet.
+    /// Creates a reconciler. It does not access the kernel until it is first polled or run.
     pub fn new(role: NetnsRole) -> Self {
         Self {
             role,
@@ -110,20 +111,20 @@ impl<S: Ord + Clone> Reconciler<S> {
             counters: Counters::default(),
             repair_lines: (None, 0),
         }
-        .in_doubt()
+        .with_pending_resync()
     }
 
-    fn in_doubt(mut self) -> Self {
+    fn with_pending_resync(mut self) -> Self {
         self.everything.doubt_if(true);
         self
     }
 
-    /// What the kernel reported.
+    /// Returns the state that the kernel has reported.
     pub fn observed(&self) -> &KernelState {
         &self.observed
     }
 
-    /// From now on what is not wanted is removed.
+    /// Allows the reconciler to remove rows that are not desired. Call this once the desired state is complete.
     pub fn allow_removal(&mut self) {
         if !self.may_remove {
             self.may_remove = true;
@@ -131,8 +132,8 @@ impl<S: Ord + Clone> Reconciler<S> {
         }
     }
 
-    /// Replaces what a scope wants. A row that two scopes want is as the one that asked last wants it, and stays as long
-    /// as one of them does.
+    /// Replaces a scope's desired rows. If several scopes have the same key, the last one to set it wins, and the row
+    /// stays until all of them drop it.
     pub fn set_desired(&mut self, scope: &S, rows: Vec<Row>) {
         let changed = self.desired.replace(scope, rows, &self.observed.rows);
         for key in &changed {
@@ -144,12 +145,13 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.dirty.extend(changed);
     }
 
-    /// Keeps these links from now on, also while no scope wants them: another thread makes them, and reports them later.
+    /// Protects these links from removal even if no scope has them. Another thread creates them, so the kernel may
+    /// report a link before it is added to the desired state.
     pub fn expect_links(&mut self, links: BTreeSet<IfName>) {
         self.dirty.extend(self.desired.expect(links));
     }
 
-    /// Nothing is wanted any more, whoever wanted it: what is there goes with the next [`Sweep::Now`].
+    /// Clears the desired rows of all scopes. The next run with [`Sweep::Now`] removes all of Tartan's kernel objects.
     pub fn clear_desired(&mut self) {
         self.failed.clear();
         self.missing_links.clear();
@@ -158,47 +160,48 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.dirty.extend(self.observed.rows.keys().cloned());
     }
 
-    /// Brings the kernel to what is wanted, as far as it goes.
+    /// Applies the desired state to the kernel. Failed steps are recorded, and do not stop the other steps.
     ///
     /// # Errors
-    /// When the kernel could not be read; what is wanted is kept, and the next call reads anew.
+    /// Fails if the kernel cannot be read. The desired state is kept, and a later call retries the read.
     pub fn reconcile(
         &mut self,
         kernel: &mut impl Dataplane,
         sweep: Sweep,
         now: Instant,
     ) -> Result<(), KernelError> {
-        for round in 0..ROUNDS {
+        for round in 0..MAX_ROUNDS {
             self.receive_events(kernel, round == 0, now)?;
             let steps = self.plan_dirty(sweep);
             if steps.is_empty() {
-                // What is told from now on wakes the caller, so it must not be heard here.
+                // Do not poll again. Later notifications must stay queued so that they wake the caller.
                 return Ok(());
             }
-            self.carry_out(kernel, &steps);
-            // What is told from now on is our own doing.
+            self.apply_steps(kernel, &steps);
+            // The next notifications are caused by the steps that were just applied.
             self.externally_changed.clear();
         }
-        let heard = self.receive_events(kernel, false, now);
+        let received = self.receive_events(kernel, false, now);
         self.externally_changed.clear();
-        heard
+        received
     }
 
-    /// What was done since the beginning.
+    /// Returns the statistics since the reconciler was created.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Takes in what the kernel told since the last call; reads it anew where that is not enough, but not more often
-    /// than a [`ResyncLimiter`] allows. Until then what it told counts, as far as it came.
+    /// Updates the observed state from the kernel's notifications. Where they are not sufficient, reads the state
+    /// again, as often as a [`ResyncLimiter`] allows. Until that read, the state reflects the notifications that did
+    /// arrive.
     ///
     /// # Errors
-    /// When the kernel could not be read.
+    /// Fails if the kernel cannot be read.
     pub fn poll_events(&mut self, kernel: &mut impl Dataplane, now: Instant) -> Result<(), KernelError> {
         self.receive_events(kernel, true, now)
     }
 
-    /// `external` tells that nothing of it is the echo of our own steps.
+    /// Processes pending notifications. `external` is true if none of them can result from the reconciler's own steps.
     fn receive_events(
         &mut self,
         kernel: &mut impl Dataplane,
@@ -229,51 +232,55 @@ impl<S: Ord + Clone> Reconciler<S> {
             } else if let (Key::Link(name), true) = (&key, is_foreign) {
                 self.retry_routes_via(name);
             } else if is_gone {
-                // The kernel takes an IPv4 route along with the link of any of its next hops.
+                // The kernel deletes an IPv4 route when the link of any of its next hops is deleted.
                 if let Key::Link(name) = &key
                     && self.desired.rows().get(&key).is_none()
                 {
                     self.retry_routes_via(name);
                 }
-                // Of our own steps only links that were half made end here, never addresses.
+                // The reconciler's own steps only get here by rolling back a half-created link, which must not trigger
+                // a retry. A removed address is always another process's change.
                 if external || matches!(key, Key::Address(..)) {
                     self.retry_blocked_by(&key);
                 }
             }
         }
-        // One table that cannot be read, because somebody else does not let it rest, must not stop the others.
+        // A read can fail because another process keeps changing the table. That must not prevent the other reads.
         if self.routes.take(now) {
             match self.routes.found("the routes", kernel.read_routes(), now) {
-                Some(found) => self.take_table(found, |row| matches!(row, Row::Route(_))),
+                Some(found) => self.replace_table(found, |row| matches!(row, Row::Route(_))),
                 None => self.counters.errors += 1,
             }
         }
         if self.ruleset.take(now) {
             match self.ruleset.found("tartan's nftables rules", kernel.read_ruleset(), now) {
-                Some(found) => self.take_table(found, |row| matches!(row, Row::Ruleset(_) | Row::Element(_))),
+                Some(found) => {
+                    self.replace_table(found, |row| matches!(row, Row::Ruleset(_) | Row::Element(_)))
+                }
                 None => self.counters.errors += 1,
             }
         }
         if self.policy.take(now) {
             match self.policy.found("tartan's policy table", kernel.read_policy(), now) {
-                Some(found) => self.take_table(found, |row| matches!(row, Row::Policy(_))),
+                Some(found) => self.replace_table(found, |row| matches!(row, Row::Policy(_))),
                 None => self.counters.errors += 1,
             }
         }
         Ok(())
     }
 
-    /// Whether the underlay changed since this was last asked, and it is time to look at it.
+    /// Returns true if the underlay may have changed and the rate limit allows checking it now. Clears the flag.
     pub fn take_underlay_changed(&mut self, now: Instant) -> bool {
         self.underlay.take(now)
     }
 
-    /// The underlay could not be looked at.
+    /// Schedules another check of the underlay after a failed one.
     pub fn retry_underlay(&mut self, now: Instant) {
         self.underlay.failed(now);
     }
 
-    /// Somebody waits for an answer: what is in doubt is read at the next [`Reconciler::poll_events`], however soon that is.
+    /// Makes the next [`Reconciler::poll_events`] read stale state regardless of the rate limit. Use this when a client
+    /// is waiting for a response.
     pub fn resync_without_delay(&mut self) {
         self.routes.hurry();
         self.ruleset.hurry();
@@ -281,12 +288,13 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.everything.hurry();
     }
 
-    /// Whether all observed state may be outdated: notifications were lost, and the kernel was not read since.
+    /// Returns true if all observed state may be stale, because a full read is pending, as it is after lost
+    /// notifications.
     pub fn is_stale(&self) -> bool {
         self.everything.due().is_some()
     }
 
-    /// When something that is in doubt will be looked at.
+    /// Returns the time at which the next read of stale state is due.
     pub fn deadline(&self) -> Option<Instant> {
         [&self.everything, &self.routes, &self.ruleset, &self.policy, &self.underlay]
             .into_iter()
@@ -294,19 +302,20 @@ impl<S: Ord + Clone> Reconciler<S> {
             .min()
     }
 
-    /// Whether there is something to do that no notice will tell of.
+    /// Returns true if work is pending for which no kernel notification will wake the caller.
     pub fn has_work(&self) -> bool {
         self.dirty.iter().any(|key| self.may_remove && !self.is_leftover(key))
     }
 
-    /// The scopes whose link is gone and can only be made together with its other end, since the last call.
+    /// Returns the scopes whose link has disappeared since the last call and that the reconciler cannot recreate, such
+    /// as a veth whose peer is unknown.
     pub fn take_missing_links(&mut self) -> Vec<S> {
         let mut gone = mem::take(&mut self.missing_links);
         gone.retain(|key| self.observed.rows.get(key).is_none());
         self.desired.owners(&gone).into_values().cloned().collect()
     }
 
-    /// What should go and cannot, and why.
+    /// Returns an error message for each row that could not be removed.
     pub fn failed_removals(&self) -> impl Iterator<Item = String> + '_ {
         let unwanted = self.failed.iter().filter(|(key, _)| self.desired.rows().get(key).is_none());
         unwanted.filter_map(|(key, reason)| {
@@ -314,12 +323,12 @@ impl<S: Ord + Clone> Reconciler<S> {
         })
     }
 
-    /// Reads the wanted settings again: it may be that nobody told of a change.
+    /// Reads the desired sysctls again, because they can change without a notification.
     pub fn read_settings(&mut self, kernel: &mut impl Dataplane) {
-        self.look_at(kernel, self.desired.rows().iter().filter_map(sysctl_key).collect());
+        self.refresh_sysctls(kernel, self.desired.rows().iter().filter_map(sysctl_key).collect());
     }
 
-    fn look_at(&mut self, kernel: &mut impl Dataplane, settings: Vec<SysctlKey>) {
+    fn refresh_sysctls(&mut self, kernel: &mut impl Dataplane, settings: Vec<SysctlKey>) {
         for key in settings {
             if let Some(row) = kernel.read_sysctl(&key)
                 && self.observed.observe(Notice::Is(row.clone()))
@@ -329,44 +338,44 @@ impl<S: Ord + Clone> Reconciler<S> {
         }
     }
 
-    /// The next [`Reconciler::reconcile`] reads everything and tries again what failed.
+    /// Makes [`Reconciler::reconcile`] read the whole state and retry failed steps, as soon as the rate limit allows.
     pub fn request_full_resync(&mut self) {
         self.everything.doubt_if(true);
     }
 
-    /// Tries again what failed, at the next [`Reconciler::reconcile`].
+    /// Makes the next [`Reconciler::reconcile`] retry the failed steps.
     pub fn retry(&mut self) {
         self.dirty.extend(self.failed.keys().cloned());
     }
 
-    /// Whether something wanted could not be done.
+    /// Returns true if a step has failed and has not succeeded since.
     pub fn has_failed(&self) -> bool {
         !self.failed.is_empty()
     }
 
-    /// Whether something waits for the next sweep.
+    /// Returns true if links or neighbor entries of deleted pods are waiting for the next sweep.
     pub fn has_leftovers(&self) -> bool {
         self.may_remove && self.dirty.iter().any(|key| self.is_leftover(key))
     }
 
-    /// Returns the rows that a scope wants.
+    /// Returns the desired rows of a scope.
     pub fn desired<'a>(&'a self, scope: &S) -> impl Iterator<Item = &'a Row> {
         self.desired.of(scope)
     }
 
-    /// The wanted rows of a scope that the kernel does not have as wanted.
+    /// Returns a scope's desired rows that are missing from the kernel or differ there.
     pub fn out_of_sync(&self, scope: &S) -> Vec<OutOfSync> {
-        let here = |row: &&Row| !is_settled(self.desired.rows(), &self.observed, &row.key());
-        self.desired.of(scope).filter(here).map(|row| self.out_of_sync_row(row)).collect()
+        let is_out_of_sync = |row: &&Row| !is_settled(self.desired.rows(), &self.observed, &row.key());
+        self.desired.of(scope).filter(is_out_of_sync).map(|row| self.out_of_sync_row(row)).collect()
     }
 
-    /// Every wanted row that the kernel does not have as wanted.
+    /// Returns all desired rows that are missing from the kernel or differ there.
     pub fn all_out_of_sync(&self) -> impl Iterator<Item = OutOfSync> + '_ {
         let missing = self.desired.rows().missing_from(&self.observed.rows);
         missing.filter(|row| !self.observed.has(row)).map(|row| self.out_of_sync_row(row))
     }
 
-    /// Every wanted row that the kernel does not have as wanted, with a scope that wants it.
+    /// Returns all desired rows that are missing from the kernel or differ there, each with a scope that owns it.
     pub fn all_out_of_sync_of(&self) -> Vec<(&S, OutOfSync)> {
         let missing: BTreeMap<Key, OutOfSync> =
             self.all_out_of_sync().map(|missing| (missing.row.key(), missing)).collect();
@@ -375,7 +384,7 @@ impl<S: Ord + Clone> Reconciler<S> {
         missing.into_iter().filter_map(|(key, missing)| Some((*owners.get(&key)?, missing))).collect()
     }
 
-    /// What would be done now if this were wanted, without doing it.
+    /// Returns the steps that would be applied if `want` were the desired state, without applying them.
     pub fn plan(&self, want: &Rows) -> Vec<Step> {
         let may_remove = |step: &Step| self.may_remove && !self.desired.is_only_expected(&step.key());
         let steps = diff(want, &self.observed).into_iter();
@@ -390,7 +399,8 @@ impl<S: Ord + Clone> Reconciler<S> {
     fn plan_dirty(&mut self, sweep: Sweep) -> Vec<Step> {
         let mut dirty = mem::take(&mut self.dirty);
         dirty.retain(|key| !self.desired.is_only_expected(key));
-        // What a connection is asked again for must not be parted from the new epoch, and no link is opened without it.
+        // Retry failed policy rows with every policy or link change. A new epoch makes the kernel evaluate established
+        // connections again, which needs the current rules. A new link must not be opened without its policies.
         let is_policy = |key: &&Key| matches!(key, Key::Policy(_));
         if dirty.iter().any(|key| matches!(key, Key::Policy(_) | Key::Link(_))) {
             dirty.extend(self.failed.keys().filter(is_policy).cloned());
@@ -398,7 +408,7 @@ impl<S: Ord + Clone> Reconciler<S> {
         let (leftover, keys): (BTreeSet<Key>, BTreeSet<Key>) =
             dirty.into_iter().partition(|key| sweep == Sweep::Later && self.is_leftover(key));
         let missing_links: Vec<Key> = keys.iter().filter(|key| self.is_missing_link(key)).cloned().collect();
-        // They are made anew by who owns them.
+        // The links' owners recreate them, so count the repairs here.
         let lost = missing_links.iter().filter(|key| self.externally_changed.contains(key)).count();
         if lost > 0 {
             *self.counters.repairs.entry("link").or_default() += lost as u64;
@@ -422,12 +432,12 @@ impl<S: Ord + Clone> Reconciler<S> {
         steps
     }
 
-    /// A removal that makes place for the same thing made anew is no loss.
+    /// Returns true unless the step removes a row permanently. Removing a row in order to recreate it is safe.
     fn is_replacement(&self, step: &Step) -> bool {
         !matches!(step, Step::Remove { .. }) || self.desired.rows().get(&step.key()).is_some()
     }
 
-    /// What is left of a pod that nobody wants any more, and harms nobody: its link, and its neighbor entry at a bridge.
+    /// Returns true if the key is a harmless leftover of a deleted pod: its veth, or its neighbor entry on a bridge.
     fn is_leftover(&self, key: &Key) -> bool {
         let (link, kind) = match key {
             Key::Link(name) => (name, LinkKind::Veth),
@@ -443,29 +453,30 @@ impl<S: Ord + Clone> Reconciler<S> {
             && self.observed.rows.get(key).is_none()
     }
 
-    fn carry_out(&mut self, kernel: &mut impl Dataplane, steps: &[Step]) {
+    fn apply_steps(&mut self, kernel: &mut impl Dataplane, steps: &[Step]) {
         for step in steps {
             debug!("{step}");
         }
         let outcomes = kernel.apply(steps);
-        let (mut together, mut restored) = (false, Vec::new());
+        let (mut policy_failed, mut restored) = (false, Vec::new());
         for (step, outcome) in steps.iter().zip(outcomes) {
             let key = step.key();
             if let Key::Sysctl(sysctl) = &key {
-                // Settings have no notification of their own.
+                // The kernel sends no notification for sysctls, so read the value back.
                 if let Some(row) = kernel.read_sysctl(sysctl) {
                     self.observed.rows.insert(row);
                 }
             }
             if let Err(error) = outcome {
-                // Steps on policies are taken all together or not at all: one of them says why.
-                if matches!(key, Key::Policy(_)) && mem::replace(&mut together, true) {
+                // Policy steps are applied in one transaction and fail together, so only the first failure is reported.
+                if matches!(key, Key::Policy(_)) && mem::replace(&mut policy_failed, true) {
                     debug!("failed: {step}: {error}");
                     self.failed.insert(key, error.to_string());
                     continue;
                 }
-                // A link that is being deleted is first reported as down, and then its routes and addresses as gone, possibly in
-                // separate rounds. A failure that lasts has another reason at the next try, and is logged then.
+                // A link that is being deleted is first reported as down, and then its routes and addresses as gone,
+                // possibly in separate rounds. So do not warn yet. If the failure persists, the next attempt records a
+                // different reason and logs it.
                 let is_link_changing =
                     self.externally_changed.iter().any(|key| matches!(key, Key::Link(_) | Key::Address(..)))
                         || self.externally_changed.contains(&key);
@@ -476,23 +487,23 @@ impl<S: Ord + Clone> Reconciler<S> {
                     continue;
                 }
                 self.fail(step, error.to_string());
-                self.doubt_settings(kernel, step);
+                self.refresh_link_sysctls(kernel, step);
             } else {
                 if self.externally_changed.contains(&key) {
                     *self.counters.repairs.entry(key.table()).or_default() += 1;
-                    // The kernel itself gives a new link such an address.
+                    // The kernel itself adds a link-local IPv6 address to a new link, so its removal is not logged.
                     let is_automatic = matches!(step, Step::Remove { row: Row::Address(row) }
                         if matches!(row.address.address(), IpAddr::V6(address) if address.is_unicast_link_local()));
                     restored.extend((!is_automatic).then_some(step));
                 }
-                // A step may be taken without effect; whether it had one is seen in the next round.
+                // A step can succeed without having an effect, so compare the row again in the next round.
                 self.dirty.insert(key);
             }
         }
         self.log_repairs(&restored);
     }
 
-    /// Logs what another program had changed, in one line. If that program keeps at it, most lines go to the debug level.
+    /// Logs the repairs of another program's changes in one line. Lines beyond the rate limit go to the debug level.
     fn log_repairs(&mut self, steps: &[&Step]) {
         let Some(first) = steps.iter().find(|step| matches!(step.key(), Key::Link(_))).or(steps.first())
         else {
@@ -513,17 +524,18 @@ impl<S: Ord + Clone> Reconciler<S> {
         if *lines <= MAX_REPAIR_LINES { info!("{what}{more}") } else { debug!("{what}{more}") }
     }
 
-    /// What a link does not take may be shut out by a setting of it; of IPv6 switched off there is no notice.
-    fn doubt_settings(&mut self, kernel: &mut impl Dataplane, step: &Step) {
+    /// Reads the sysctls of a failed step's links again, because one of them may have caused the failure. For example,
+    /// the kernel sends no notification when IPv6 is disabled on a link.
+    fn refresh_link_sysctls(&mut self, kernel: &mut impl Dataplane, step: &Step) {
         let (Step::Create { row } | Step::Change { to: row, .. } | Step::Remove { row }) = step;
         let on = row.on().flat_map(|link| self.desired.on(link));
-        self.look_at(
+        self.refresh_sysctls(
             kernel,
             on.filter_map(|key| if let Key::Sysctl(key) = key { Some(key.clone()) } else { None }).collect(),
         );
     }
 
-    /// Says so once, and not again as long as the reason is the same.
+    /// Records a failed step. Logs a warning, unless the previous attempt failed for the same reason.
     fn fail(&mut self, step: &Step, reason: String) {
         let key = step.key();
         self.counters.errors += 1;
@@ -535,8 +547,8 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.failed.insert(key, reason);
     }
 
-    /// A changed link, or a setting of one, may stand in the way of, or make room for, everything on it; elements go with
-    /// the ruleset, rows of the table of policies with that, and members with their remotes.
+    /// Marks a changed key as dirty, along with the rows that depend on it. Rows depend on their link and its sysctls,
+    /// set elements on the ruleset, policy rows on the policy table, and peer set entries on their set.
     fn note_change(&mut self, key: Key) {
         let link = match &key {
             Key::Ruleset => {
@@ -544,12 +556,13 @@ impl<S: Ord + Clone> Reconciler<S> {
                     .extend(self.desired.rows().keys().filter(|key| matches!(key, Key::Element(_))).cloned());
                 None
             }
-            // As long as it is there, what is in it is told of by itself.
+            // Only a deletion affects dependent rows. While the table or set exists, its contents are reported
+            // individually.
             Key::Policy(gone) if self.observed.rows.get(&key).is_none() => {
-                let wants = self.desired.rows();
+                let desired = self.desired.rows();
                 match gone {
-                    PolicyKey::Table => self.dirty.extend(wants.policy_keys().cloned()),
-                    PolicyKey::PeerSet(id) => self.dirty.extend(wants.member_keys(*id).cloned()),
+                    PolicyKey::Table => self.dirty.extend(desired.policy_keys().cloned()),
+                    PolicyKey::PeerSet(id) => self.dirty.extend(desired.member_keys(*id).cloned()),
                     _ => {}
                 }
                 None
@@ -566,26 +579,26 @@ impl<S: Ord + Clone> Reconciler<S> {
         self.dirty.insert(key);
     }
 
-    /// A link of others came, went up or went away: our routes by it may be made again.
+    /// Retries Tartan's routes via a foreign link, after that link has appeared, come up or disappeared.
     fn retry_routes_via(&mut self, link: &IfName) {
         let on = self.desired.on(link).filter(|key| !is_settled(self.desired.rows(), &self.observed, key));
         self.dirty.extend(on.cloned());
     }
 
-    /// Something that is not ours went, so what it stood in the way of may be made: what has its key, and an address of the
-    /// same link also where the lengths differ, as IPv6 has each once.
+    /// Retries the failed rows that a removed foreign object may have blocked. These are the row with the same key, and
+    /// the same address on the same link with any prefix length, because IPv6 allows an address only once per link.
     fn retry_blocked_by(&mut self, gone: &Key) {
-        let hindered: Vec<Key> = match gone {
+        let blocked: Vec<Key> = match gone {
             Key::Address(link, theirs) => {
                 let is_same = |key: &&Key| matches!(key, Key::Address(on, ours) if on == link && ours.address() == theirs.address());
                 self.failed.keys().filter(is_same).cloned().collect()
             }
-            // Of others' routes only those are told that replace one.
+            // Another program's route is only reported when it replaces a route, so nothing was unblocked.
             Key::Route(..) => return,
             _ if self.failed.contains_key(gone) => vec![gone.clone()],
             _ => return,
         };
-        hindered.into_iter().for_each(|key| self.note_change(key));
+        blocked.into_iter().for_each(|key| self.note_change(key));
     }
 
     fn read_all(&mut self, kernel: &mut impl Dataplane) -> Result<(), KernelError> {
@@ -600,8 +613,8 @@ impl<S: Ord + Clone> Reconciler<S> {
         Ok(())
     }
 
-    /// Puts what was read anew of one table in the place of what was known of it.
-    fn take_table(&mut self, found: Vec<Row>, is_of_table: impl Fn(&Row) -> bool) {
+    /// Replaces the observed rows of one table with freshly read rows, and marks the differences as dirty.
+    fn replace_table(&mut self, found: Vec<Row>, is_of_table: impl Fn(&Row) -> bool) {
         let found = Rows::from_iter(found);
         let old = self.observed.rows.iter().filter(|row| is_of_table(row)).map(Row::key);
         let gone: Vec<Key> = old.filter(|key| found.get(key).is_none()).collect();

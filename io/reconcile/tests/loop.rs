@@ -1,4 +1,4 @@
-//! The loop, on a kernel made of data.
+//! Tests the reconciler against an in-memory kernel.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -22,30 +22,31 @@ use tartan_kernel::{KernelError, KernelEvents};
 use tartan_model::{Cidr, IfName, Mac, Mtu};
 use tartan_reconcile::{Dataplane, Reconciler, Sweep};
 
-/// A kernel that tells what changed by comparing, and refuses what it is told to.
+/// An in-memory kernel with fault injection. It generates notifications by comparing its state with the state that it
+/// last reported.
 #[derive(Default)]
 struct Fake {
     host: KernelState,
-    told: KernelState,
+    reported: KernelState,
     refuse: BTreeSet<Key>,
-    /// What is refused when it is half made, and taken back.
+    /// Keys whose creation fails halfway and is rolled back.
     half_made: BTreeSet<Key>,
-    /// What is refused because another program has it, and goes while the next steps are taken.
-    leaves: Option<Key>,
-    /// What it tells besides.
-    besides: Vec<Notice>,
-    lose: bool,
-    /// What is taken away when notices were asked for so many times more.
-    sabotage: Option<(usize, Key)>,
+    /// A key that is refused because another program holds it, and that is released during the next `apply`.
+    released_on_apply: Option<Key>,
+    /// Additional notifications to deliver at the next poll.
+    extra_notices: Vec<Notice>,
+    report_loss: bool,
+    /// A row to delete after the given number of further polls.
+    delayed_removal: Option<(usize, Key)>,
     reads: usize,
-    taken: Vec<String>,
+    applied: Vec<String>,
 }
 
 impl Dataplane for Fake {
     fn read(&mut self, _: &[SysctlKey]) -> Result<KernelState, KernelError> {
         self.reads += 1;
-        self.lose = false;
-        self.told = self.host.clone();
+        self.report_loss = false;
+        self.reported = self.host.clone();
         Ok(self.host.clone())
     }
 
@@ -68,9 +69,9 @@ impl Dataplane for Fake {
 
     fn apply(&mut self, steps: &[Step]) -> Vec<Result<(), StepError>> {
         let mut take = |step: &Step| {
-            self.taken.push(step.to_string());
+            self.applied.push(step.to_string());
             if self.half_made.contains(&step.key()) {
-                self.besides.push(Notice::Gone(step.key()));
+                self.extra_notices.push(Notice::Gone(step.key()));
                 return Err(StepError::Exists);
             }
             if self.refuse.contains(&step.key()) {
@@ -79,31 +80,31 @@ impl Dataplane for Fake {
             self.host.act(step)
         };
         let outcomes = steps.iter().map(&mut take).collect();
-        if let Some(key) = self.leaves.take() {
+        if let Some(key) = self.released_on_apply.take() {
             self.refuse.remove(&key);
-            self.besides.push(Notice::Gone(key));
+            self.extra_notices.push(Notice::Gone(key));
         }
         outcomes
     }
 
     fn poll_events(&mut self) -> KernelEvents {
-        self.sabotage = match self.sabotage.take() {
+        self.delayed_removal = match self.delayed_removal.take() {
             Some((0, key)) => {
                 self.host.rows.remove(&key);
                 None
             }
             later => later.map(|(times, key)| (times - 1, key)),
         };
-        let is = self.host.rows.iter().filter(|row| self.told.rows.get(&row.key()) != Some(row));
-        let gone = self.told.rows.keys().filter(|key| self.host.rows.get(key).is_none());
+        let is = self.host.rows.iter().filter(|row| self.reported.rows.get(&row.key()) != Some(row));
+        let gone = self.reported.rows.keys().filter(|key| self.host.rows.get(key).is_none());
         let changes = is.cloned().map(Notice::Is).chain(gone.cloned().map(Notice::Gone));
-        let rows = changes.chain(self.besides.drain(..)).collect();
-        self.told = self.host.clone();
-        KernelEvents { rows, lost: self.lose, ..KernelEvents::default() }
+        let rows = changes.chain(self.extra_notices.drain(..)).collect();
+        self.reported = self.host.clone();
+        KernelEvents { rows, lost: self.report_loss, ..KernelEvents::default() }
     }
 }
 
-/// The rows with their kernel.
+/// A reconciler together with its kernel.
 struct Loop {
     rows: Reconciler<&'static str>,
     kernel: Fake,
@@ -145,7 +146,7 @@ fn name(text: &str) -> IfName {
     text.parse().unwrap()
 }
 
-/// The host's end of pod 1, and a route onto it.
+/// Returns the host side of a pod's veth pair.
 fn pod() -> Row {
     Row::Link(Link {
         name: name("tt000000000001"),
@@ -178,19 +179,19 @@ fn start(fake: Fake) -> Loop {
     it
 }
 
-fn want(it: &mut Loop, scope: &'static str, rows: Vec<Row>) {
+fn set_and_reconcile(it: &mut Loop, scope: &'static str, rows: Vec<Row>) {
     it.set_desired(&scope, rows);
     it.reconcile(Sweep::Later).unwrap();
 }
 
 #[test]
-fn what_is_wanted_comes_to_be_and_nothing_is_done_twice() {
+fn desired_rows_are_applied_only_once() {
     let mut it = start(Fake::default());
-    want(&mut it, "a", pod_with_route());
+    set_and_reconcile(&mut it, "a", pod_with_route());
     assert!(it.out_of_sync(&"a").is_empty());
-    assert_eq!(it.kernel().taken.len(), 2);
-    want(&mut it, "a", pod_with_route());
-    assert_eq!(it.kernel().taken.len(), 2);
+    assert_eq!(it.kernel().applied.len(), 2);
+    set_and_reconcile(&mut it, "a", pod_with_route());
+    assert_eq!(it.kernel().applied.len(), 2);
 }
 
 #[test]
@@ -206,22 +207,22 @@ fn nothing_is_removed_before_it_is_allowed() {
 }
 
 #[test]
-fn links_of_pods_and_their_neighbor_entries_wait_for_the_sweep_and_routes_do_not() {
+fn pod_links_and_neighbors_wait_for_the_sweep_but_routes_do_not() {
     let Row::Link(pods) = pod() else { unreachable!() };
     let bridge = name("tartan0");
     let entry = Neighbor { link: bridge.clone(), address: "10.0.0.1".parse().unwrap(), mac: pods.mac };
     let entry = Row::Neighbor(entry);
     let mut it = start(Fake::default());
     it.allow_removal();
-    want(
+    set_and_reconcile(
         &mut it,
         "bridge",
         vec![Row::Link(Link { name: bridge, kind: LinkKind::Bridge, peer: None, ..pods })],
     );
-    want(&mut it, "a", [pod_with_route(), vec![entry.clone()]].concat());
-    want(&mut it, "a", vec![pod(), entry]);
+    set_and_reconcile(&mut it, "a", [pod_with_route(), vec![entry.clone()]].concat());
+    set_and_reconcile(&mut it, "a", vec![pod(), entry]);
     assert_eq!(it.observed().rows.len(), 3);
-    want(&mut it, "a", Vec::new());
+    set_and_reconcile(&mut it, "a", Vec::new());
     assert!(it.has_leftovers());
     assert_eq!(it.observed().rows.len(), 3);
     it.reconcile(Sweep::Now).unwrap();
@@ -230,7 +231,7 @@ fn links_of_pods_and_their_neighbor_entries_wait_for_the_sweep_and_routes_do_not
 }
 
 #[test]
-fn a_link_that_another_thread_makes_stays_before_it_is_wanted() {
+fn expected_link_is_kept_while_not_desired() {
     let Row::Link(pods) = pod() else { unreachable!() };
     let device = Row::Link(Link { name: IfName::SLEEVE, kind: LinkKind::Tun, peer: None, ..pods });
     let is_there = |it: &Loop| it.observed().rows.link(&IfName::SLEEVE).is_some();
@@ -240,39 +241,40 @@ fn a_link_that_another_thread_makes_stays_before_it_is_wanted() {
     it.kernel().host.rows.insert(device.clone());
     it.reconcile(Sweep::Now).unwrap();
     assert!(is_there(&it) && !it.has_work() && it.plan(&Rows::default()).is_empty());
-    want(&mut it, "a", vec![device]);
+    set_and_reconcile(&mut it, "a", vec![device]);
     it.expect_links(BTreeSet::new());
     it.reconcile(Sweep::Now).unwrap();
-    assert!(is_there(&it), "it is wanted");
+    assert!(is_there(&it), "a desired link is kept");
     it.expect_links([IfName::SLEEVE].into());
-    want(&mut it, "a", Vec::new());
-    assert!(is_there(&it), "it is expected");
+    set_and_reconcile(&mut it, "a", Vec::new());
+    assert!(is_there(&it), "an expected link is kept");
     it.expect_links(BTreeSet::new());
     it.reconcile(Sweep::Later).unwrap();
     assert!(!is_there(&it));
 }
 
 #[test]
-fn what_failed_says_why_and_is_tried_again() {
+fn failed_step_has_a_reason_and_can_be_retried() {
     let mut fake = Fake::default();
     fake.refuse.insert(route("10.0.0.1/32").key());
     let mut it = start(fake);
     it.set_desired(&"a", vec![pod()]);
-    want(&mut it, "b", vec![route("10.0.0.1/32")]);
-    assert!(it.out_of_sync(&"a").is_empty(), "one that fails does not hold up another");
+    set_and_reconcile(&mut it, "b", vec![route("10.0.0.1/32")]);
+    assert!(it.out_of_sync(&"a").is_empty(), "a failure in one scope does not block another");
     let left = it.out_of_sync(&"b");
     assert_eq!(left[0].reason.as_deref(), Some("the kernel refused: not permitted (errno 1)"));
     it.kernel().refuse.clear();
     it.reconcile(Sweep::Later).unwrap();
-    assert!(it.has_failed(), "only a retry tries again");
+    assert!(it.has_failed(), "a failed step is only repeated after retry()");
     it.retry();
     it.reconcile(Sweep::Later).unwrap();
     assert!(!it.has_failed() && it.out_of_sync(&"b").is_empty());
 }
 
-/// An address, too, that has another length; not a route, of which no notice tells.
+/// An address with a different prefix length also counts as a conflict. Routes are not retried, because the removal of
+/// a foreign route is not reported.
 #[test]
-fn what_was_in_the_way_and_went_makes_room_at_once() {
+fn blocked_row_is_retried_when_the_conflicting_object_is_removed() {
     let on_pod = |text: &str| {
         let address = text.parse().unwrap();
         Address { link: name("tt000000000001"), address, scope: Scope::Global }
@@ -282,7 +284,7 @@ fn what_was_in_the_way_and_went_makes_room_at_once() {
     let bridge = Row::Link(Link { name: name("tartan0"), kind: LinkKind::Bridge, peer: None, ..pods });
     let mut it = start(Fake::default());
     it.kernel().refuse.extend([ours.key(), bridge.key(), route("10.0.0.1/32").key()]);
-    want(&mut it, "a", [pod_with_route(), vec![ours, bridge.clone()]].concat());
+    set_and_reconcile(&mut it, "a", [pod_with_route(), vec![ours, bridge.clone()]].concat());
     it.kernel().refuse.clear();
     for (gone, settled) in [
         (Row::Address(on_pod("fd00::2/64")).key(), false),
@@ -291,25 +293,24 @@ fn what_was_in_the_way_and_went_makes_room_at_once() {
         (route("10.0.0.1/32").key(), false),
     ] {
         let before = it.out_of_sync(&"a").len();
-        it.kernel().besides.push(Notice::Gone(gone));
+        it.kernel().extra_notices.push(Notice::Gone(gone));
         it.reconcile(Sweep::Later).unwrap();
         assert_eq!(it.out_of_sync(&"a").len(), before - usize::from(settled));
     }
 }
 
 #[test]
-fn an_address_that_goes_while_steps_are_taken_makes_room_at_once() {
+fn address_is_retried_if_the_conflict_ends_during_apply() {
     let address = "fd00::1/128".parse().unwrap();
     let ours = Row::Address(Address { link: name("tt000000000001"), address, scope: Scope::Global });
     let mut it = start(Fake::default());
-    want(&mut it, "a", pod_with_route());
+    set_and_reconcile(&mut it, "a", pod_with_route());
     it.kernel().refuse.insert(ours.key());
-    it.kernel().leaves = Some(ours.key());
-    want(&mut it, "a", [pod_with_route(), vec![ours]].concat());
+    it.kernel().released_on_apply = Some(ours.key());
+    set_and_reconcile(&mut it, "a", [pod_with_route(), vec![ours]].concat());
     assert!(!it.has_failed() && it.out_of_sync(&"a").is_empty());
 }
 
-/// Else it would be made and taken back for ever.
 #[test]
 fn a_route_outlives_the_link_of_one_of_its_next_hops() {
     let link = ForeignLink { up: true };
@@ -323,39 +324,40 @@ fn a_route_outlives_the_link_of_one_of_its_next_hops() {
     let kind = RouteKind::Via { next_hops: NextHops::new(hops).unwrap() };
     let wanted =
         Row::Route(Route { dst: "10.9.0.0/24".parse().unwrap(), metric: 0, kind, source: None, mtu: None });
-    want(&mut it, "learned", vec![wanted.clone()]);
+    set_and_reconcile(&mut it, "learned", vec![wanted.clone()]);
     it.reconcile(Sweep::Now).unwrap();
     assert_eq!(it.kernel().host.rows.get(&wanted.key()), Some(&wanted));
-    // The link goes, and the route with it in silence.
+    // Delete the link. The kernel deletes the route too, without a notification for the route.
     it.kernel().host.foreign.remove(&uplinks[1]);
     it.kernel().host.rows.remove(&wanted.key());
-    it.kernel().told = it.kernel().host.clone();
-    it.kernel().besides.push(Notice::Gone(Key::Link(uplinks[1].clone())));
+    it.kernel().reported = it.kernel().host.clone();
+    it.kernel().extra_notices.push(Notice::Gone(Key::Link(uplinks[1].clone())));
     it.poll_events().unwrap();
     it.reconcile(Sweep::Now).unwrap();
-    let left = it.kernel().host.rows.get(&wanted.key()).expect("a route by the other link").clone();
+    let left = it.kernel().host.rows.get(&wanted.key()).expect("a route via the other link").clone();
     assert!(matches!(left, Row::Route(route) if route.next_hops().len() == 1));
-    assert_eq!(it.all_out_of_sync().count(), 0, "all that is possible is there");
+    assert_eq!(it.all_out_of_sync().count(), 0, "the route has all usable next hops");
 }
 
+/// Otherwise the step would be applied and rolled back forever.
 #[test]
-fn what_is_half_made_and_taken_back_makes_no_room() {
+fn rollback_of_a_failed_step_does_not_trigger_a_retry() {
     let mut it = start(Fake::default());
     it.kernel().half_made.insert(route("10.0.0.1/32").key());
-    want(&mut it, "a", pod_with_route());
-    let taken = it.kernel().taken.clone();
+    set_and_reconcile(&mut it, "a", pod_with_route());
+    let applied = it.kernel().applied.clone();
     for _ in 0..3 {
         it.poll_events().unwrap();
         it.reconcile(Sweep::Later).unwrap();
     }
-    assert_eq!(it.kernel().taken, taken);
+    assert_eq!(it.kernel().applied, applied);
     assert!(it.has_failed() && !it.has_work());
 }
 
 #[test]
-fn what_somebody_takes_away_comes_back() {
+fn externally_removed_rows_are_restored() {
     let mut it = start(Fake::default());
-    want(&mut it, "a", pod_with_route());
+    set_and_reconcile(&mut it, "a", pod_with_route());
     let wanted = it.observed().clone();
     it.kernel().host.rows.remove(&route("10.0.0.1/32").key());
     it.reconcile(Sweep::Later).unwrap();
@@ -366,30 +368,30 @@ fn what_somebody_takes_away_comes_back() {
 }
 
 #[test]
-fn lost_notices_cost_one_read_in_a_while() {
+fn full_reads_after_lost_notifications_are_rate_limited() {
     let mut it = start(Fake::default());
-    want(&mut it, "a", vec![pod()]);
+    set_and_reconcile(&mut it, "a", vec![pod()]);
     let reads = it.kernel().reads;
-    // Long after the first reading.
+    // Start long after the first read, so that the rate limiter is idle.
     let begin = Instant::now() + Duration::from_secs(3600);
     let after = |milliseconds| begin + Duration::from_millis(milliseconds);
-    // As in a storm: whenever the loop looks, something was lost.
+    // Simulate a notification storm: every poll reports lost notifications.
     for now in (0..250).map(after) {
-        it.kernel().lose = true;
+        it.kernel().report_loss = true;
         it.reconcile_at(now).unwrap();
         assert!(it.deadline().is_some_and(|at| at <= now + Duration::from_millis(100)));
     }
     assert_eq!(it.kernel().reads, reads + 3);
     it.kernel().host = KernelState::default();
     for now in [250, 251].map(after) {
-        it.kernel().lose = true;
+        it.kernel().report_loss = true;
         it.reconcile_at(now).unwrap();
     }
-    assert!(it.is_stale(), "not read a second time so soon");
+    assert!(it.is_stale(), "the rate limit delays the read");
     it.resync_without_delay();
     let reads = it.kernel().reads;
     it.reconcile_at(after(252)).unwrap();
-    assert_eq!(it.kernel().reads, reads + 1, "who waits is not kept waiting");
+    assert_eq!(it.kernel().reads, reads + 1, "an urgent resync bypasses the rate limit");
     assert!(
         it.out_of_sync(&"a").is_empty() && it.take_underlay_changed(after(252)) && it.deadline().is_none()
     );
@@ -397,47 +399,47 @@ fn lost_notices_cost_one_read_in_a_while() {
 }
 
 #[test]
-fn a_link_that_cannot_be_made_without_its_other_end_is_told_of() {
+fn missing_veth_with_unknown_peer_is_reported() {
     let mut it = start(Fake::default());
-    want(&mut it, "a", vec![pod()]);
+    set_and_reconcile(&mut it, "a", vec![pod()]);
     let Row::Link(end) = pod() else { panic!("it is a link") };
-    want(&mut it, "a", vec![Row::Link(Link { peer: None, ..end })]);
+    set_and_reconcile(&mut it, "a", vec![Row::Link(Link { peer: None, ..end })]);
     assert_eq!(it.take_missing_links(), Vec::<&str>::new());
     it.kernel().host = KernelState::default();
     it.reconcile(Sweep::Later).unwrap();
     assert_eq!(it.take_missing_links(), ["a"]);
     assert_eq!(it.take_missing_links(), Vec::<&str>::new());
-    want(&mut it, "a", vec![pod()]);
+    set_and_reconcile(&mut it, "a", vec![pod()]);
     assert!(it.out_of_sync(&"a").is_empty());
 }
 
 #[test]
-fn a_row_that_two_want_stays_until_both_give_it_up() {
+fn shared_row_stays_until_both_scopes_drop_it() {
     let mut it = start(Fake::default());
     it.allow_removal();
-    want(&mut it, "a", pod_with_route());
-    want(&mut it, "b", vec![pod()]);
-    want(&mut it, "a", vec![]);
+    set_and_reconcile(&mut it, "a", pod_with_route());
+    set_and_reconcile(&mut it, "b", vec![pod()]);
+    set_and_reconcile(&mut it, "a", vec![]);
     assert!(it.observed().rows.get(&pod().key()).is_some());
     assert!(it.observed().rows.get(&route("10.0.0.1/32").key()).is_none());
-    // Asking twice is asking once.
-    want(&mut it, "b", vec![pod()]);
-    want(&mut it, "b", vec![]);
+    // Setting the same row twice from one scope does not add a second reference.
+    set_and_reconcile(&mut it, "b", vec![pod()]);
+    set_and_reconcile(&mut it, "b", vec![]);
     it.reconcile(Sweep::Now).unwrap();
     assert!(it.observed().rows.get(&pod().key()).is_none());
 }
 
 #[test]
-fn nothing_is_heard_that_is_not_acted_upon() {
+fn reconcile_handles_every_notification_that_it_receives() {
     for when in 0..2 {
         let mut it = start(Fake::default());
-        want(&mut it, "a", pod_with_route());
+        set_and_reconcile(&mut it, "a", pod_with_route());
         it.allow_removal();
         it.reconcile(Sweep::Later).unwrap();
-        it.kernel().sabotage = Some((when, route("10.0.0.1/32").key()));
+        it.kernel().delayed_removal = Some((when, route("10.0.0.1/32").key()));
         it.reconcile(Sweep::Later).unwrap();
-        // What was not heard yet will wake the caller.
-        assert!(!it.has_work(), "the {when}. look");
+        // A notification that has not been received yet will wake the caller, so no other work may be pending.
+        assert!(!it.has_work(), "route deleted at poll {when}");
     }
 }
 
@@ -445,7 +447,7 @@ fn nothing_is_heard_that_is_not_acted_upon() {
 fn a_row_that_moves_to_another_scope_stays() {
     let mut it = start(Fake::default());
     it.allow_removal();
-    want(&mut it, "a", vec![pod()]);
+    set_and_reconcile(&mut it, "a", vec![pod()]);
     it.set_desired(&"b", vec![pod()]);
     it.set_desired(&"a", Vec::new());
     it.reconcile(Sweep::Now).unwrap();
@@ -456,25 +458,25 @@ fn a_row_that_moves_to_another_scope_stays() {
 }
 
 #[test]
-fn a_step_that_is_refused_is_not_taken_and_named() {
+fn step_refused_by_the_guard_is_skipped_and_reported() {
     let mut it = start(Fake::default());
-    want(&mut it, "a", vec![pod(), route("0.0.0.0/0")]);
-    assert_eq!(it.kernel().taken.len(), 1);
+    set_and_reconcile(&mut it, "a", vec![pod(), route("0.0.0.0/0")]);
+    assert_eq!(it.kernel().applied.len(), 1);
     let left = it.out_of_sync(&"a");
     assert_eq!(left.len(), 1);
     assert!(left[0].reason.is_some());
 }
 
 #[test]
-fn settings_are_read_back() {
+fn sysctls_are_read_back() {
     let mut it = start(Fake::default());
     let forward = Row::Sysctl(Sysctl { key: SysctlKey::Ipv4Forward, value: 1 });
-    want(&mut it, "node", vec![forward.clone()]);
+    set_and_reconcile(&mut it, "node", vec![forward.clone()]);
     assert!(it.out_of_sync(&"node").is_empty());
     assert_eq!(it.observed().rows.get(&forward.key()), Some(&forward));
 }
 
-/// A table of policies with one member of one kind of remotes.
+/// Returns a policy table with one peer set that has one entry.
 fn policies(epoch: u64) -> Vec<Row> {
     let id = PeerSetId(1);
     let (direction, otherwise) = (Direction::Ingress, StageVerdict::Deny);
@@ -496,9 +498,9 @@ fn policies(epoch: u64) -> Vec<Row> {
 }
 
 #[test]
-fn the_table_of_policies_comes_back_whole() {
+fn policy_table_is_fully_restored() {
     let mut it = start(Fake::default());
-    want(&mut it, "policy", policies(0));
+    set_and_reconcile(&mut it, "policy", policies(0));
     for gone in [0, 1, 2] {
         let step = Step::Remove { row: policies(0)[gone].clone() };
         it.kernel().host.act(&step).unwrap();
@@ -509,13 +511,13 @@ fn the_table_of_policies_comes_back_whole() {
 }
 
 #[test]
-fn what_was_refused_of_policies_is_tried_again_with_the_next_epoch() {
+fn failed_policy_rows_are_retried_with_the_next_epoch() {
     let mut it = start(Fake::default());
     let member = policies(0)[2].clone();
     it.kernel().refuse.insert(member.key());
-    want(&mut it, "policy", policies(0));
+    set_and_reconcile(&mut it, "policy", policies(0));
     assert_eq!(it.out_of_sync(&"policy").len(), 1);
     it.kernel().refuse.clear();
-    want(&mut it, "policy", policies(1));
+    set_and_reconcile(&mut it, "policy", policies(1));
     assert!(it.out_of_sync(&"policy").is_empty());
 }
